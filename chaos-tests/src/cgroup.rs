@@ -1,4 +1,4 @@
-//! Linux control groups (version 1), which limit or freeze a process.
+//! Linux control groups (versions 1 and 2), which limit or freeze a process.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,34 +11,88 @@ pub struct ControlGroup {
     folder: PathBuf,
 }
 
+/// Freezes a process, or some of its threads. Dropping it thaws them.
+pub struct Freezer {
+    process: Pid,
+    group: ControlGroup,
+    /// With version 2, threads can only be in different groups below one that has their whole process.
+    domain: Option<ControlGroup>,
+}
+
+impl Freezer {
+    /// It freezes nothing until it has taken threads.
+    pub fn of(process: Pid) -> Freezer {
+        let outer = ControlGroup::make("freezer");
+        if is_version_1() {
+            return Freezer { process, group: outer, domain: None };
+        }
+        let group = ControlGroup::at(outer.folder.join("threads"));
+        group.set("cgroup.type", "threaded");
+        outer.take(process);
+        Freezer { process, group, domain: Some(outer) }
+    }
+
+    pub fn take_all_threads(&self) {
+        self.group.take(self.process);
+    }
+
+    pub fn take_thread(&self, id: &str) {
+        self.group.set(if is_version_1() { "tasks" } else { "cgroup.threads" }, id);
+    }
+
+    pub fn freeze(&self) {
+        if is_version_1() {
+            self.group.set("freezer.state", "FROZEN");
+        } else {
+            self.group.set("cgroup.freeze", "1");
+        }
+    }
+
+    pub fn is_frozen(&self) -> bool {
+        if is_version_1() {
+            self.group.get("freezer.state") == "FROZEN"
+        } else {
+            self.group.get("cgroup.events").contains("frozen 1")
+        }
+    }
+}
+
+impl Drop for Freezer {
+    fn drop(&mut self) {
+        // The process may have ended.
+        drop(match &self.domain {
+            Some(domain) => fs::write(domain.folder.join("cgroup.procs"), self.process.to_string()),
+            None => fs::write(self.group.folder.join("freezer.state"), "THAWED"),
+        });
+    }
+}
+
 impl ControlGroup {
-    /// Creates a group of a controller such as `freezer`.
+    /// Creates a group that gets this share of one core.
     ///
     /// # Panics
     ///
-    /// If the group cannot be created: many machines only have version 2.
-    pub fn make(controller: &str) -> ControlGroup {
+    /// If the group cannot be created.
+    pub fn with_processor(percent: u32) -> ControlGroup {
+        let group = ControlGroup::make("cpu");
+        let file = if is_version_1() { "cpu.cfs_quota_us" } else { "cpu.max" };
+        group.set(file, &(percent * 1000).to_string());
+        group
+    }
+
+    fn make(controller: &str) -> ControlGroup {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let number = MADE.fetch_add(1, Ordering::Relaxed);
         let name = format!("posthorn-{}-{number}", std::process::id());
-        let folder = Path::new("/sys/fs/cgroup").join(controller).join(name);
-        if let Err(error) = fs::create_dir(&folder) {
-            panic!(
-                "cannot create {} (needs root and control groups version 1): {error}",
-                folder.display()
-            );
-        }
-        ControlGroup { folder }
+        let hierarchy = if is_version_1() { controller } else { "" };
+        ControlGroup::at(Path::new("/sys/fs/cgroup").join(hierarchy).join(name))
     }
 
-    /// Creates a group that gets this share of one core. This also works with version 2.
-    pub fn with_processor(percent: u32) -> ControlGroup {
-        let is_version_1 = Path::new("/sys/fs/cgroup/cpu/tasks").exists();
-        let (controller, file) =
-            if is_version_1 { ("cpu", "cpu.cfs_quota_us") } else { ("", "cpu.max") };
-        let group = ControlGroup::make(controller);
-        group.set(file, &(percent * 1000).to_string());
-        group
+    fn at(folder: PathBuf) -> ControlGroup {
+        if let Err(error) = fs::create_dir(&folder) {
+            panic!("cannot create {} (needs root): {error}", folder.display());
+        }
+        ControlGroup { folder }
     }
 
     /// Moves a process into the group, with all its threads.
@@ -46,7 +100,7 @@ impl ControlGroup {
         self.set("cgroup.procs", &process.to_string());
     }
 
-    pub fn set(&self, file: &str, value: &str) {
+    fn set(&self, file: &str, value: &str) {
         fs::write(self.folder.join(file), value).expect("the control group is accessible");
     }
 
@@ -59,9 +113,7 @@ impl ControlGroup {
 
 impl Drop for ControlGroup {
     fn drop(&mut self) {
-        // If a test ends early, its node is still in the group and may be frozen. Thaw it and move it
-        // out: only an empty group can be removed. Other controllers have no such file.
-        drop(fs::write(self.folder.join("freezer.state"), "THAWED"));
+        // Only an empty group can be removed.
         let outside = self.folder.with_file_name("cgroup.procs");
         let processes = fs::read_to_string(self.folder.join("cgroup.procs")).unwrap_or_default();
         for process in processes.lines() {
@@ -69,4 +121,8 @@ impl Drop for ControlGroup {
         }
         drop(fs::remove_dir(&self.folder));
     }
+}
+
+fn is_version_1() -> bool {
+    Path::new("/sys/fs/cgroup/cpu/tasks").exists()
 }

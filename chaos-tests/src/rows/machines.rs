@@ -6,7 +6,7 @@ use super::partitions::isolation;
 use super::{
     POSTS_MET, SLACK, all_closed, at_most, evictions, others, posted, refused_nothing, term,
 };
-use crate::cgroup::ControlGroup;
+use crate::cgroup::{ControlGroup, Freezer};
 use crate::clock::Clock;
 use crate::history::Event;
 use crate::hosts::Traffic;
@@ -125,18 +125,18 @@ pub(super) async fn clock_rates(world: &mut World) -> Vec<Figure> {
     Vec::new()
 }
 
-/// Like [`super::pause_owner`], but the process cannot even be killed.
+/// Like [`super::pause_owner`], but without a signal. With version 1 of control groups, the process cannot even be killed.
 pub(super) async fn freeze_owner(world: &mut World) -> Vec<Figure> {
-    let freezer = ControlGroup::make("freezer");
     let leader = world.leader().await;
     let owner = others(world, leader)[0];
     let known = world.connections_of(owner);
-    freezer.take(world.cluster.node(owner).pid());
+    let freezer = Freezer::of(world.cluster.node(owner).pid());
+    freezer.take_all_threads();
     let since = world.history.record(Event::FaultBegin { fault: format!("Freeze({owner})") });
     freeze(world, &freezer, owner).await;
     let reported = world.reported(&known, since).await;
     at_most(reported, PATIENCE + Duration::from_secs(5) + SLACK, "$disconnects");
-    freezer.set("freezer.state", "THAWED");
+    drop(freezer);
     let thawed = world.history.record(Event::FaultEnd { fault: format!("Freeze({owner})") });
     all_closed(world, &known, since, 1012).await;
     let fenced = Duration::from_micros(world.history.now() - thawed);
@@ -145,32 +145,28 @@ pub(super) async fn freeze_owner(world: &mut World) -> Vec<Figure> {
 
 /// Freezes only the threads that serve a node's clients. The others must not keep its lease alive.
 pub(super) async fn stuck(world: &mut World) -> Vec<Figure> {
-    let freezer = ControlGroup::make("freezer");
     let owner = others(world, world.leader().await)[0];
     let known = world.connections_of(owner);
+    let freezer = Freezer::of(world.cluster.node(owner).pid());
     let threads = std::fs::read_dir(format!("/proc/{}/task", world.cluster.node(owner).pid()));
     for thread in threads.expect("the process exists").flatten() {
         let name = std::fs::read_to_string(thread.path().join("comm")).unwrap_or_default();
         if name.starts_with("tokio") {
-            freezer.set("tasks", &thread.file_name().to_string_lossy());
+            freezer.take_thread(&thread.file_name().to_string_lossy());
         }
     }
     let since = world.history.record(Event::FaultBegin { fault: format!("Stuck({owner})") });
     freeze(world, &freezer, owner).await;
     let reported = world.reported(&known, since).await;
-    freezer.set("freezer.state", "THAWED");
+    drop(freezer);
     world.history.record(Event::FaultEnd { fault: format!("Stuck({owner})") });
     vec![("$disconnects", reported)]
 }
 
 /// Freezes the threads of `node` that are in this group.
-async fn freeze(world: &World, freezer: &ControlGroup, node: usize) {
-    freezer.set("freezer.state", "FROZEN");
-    world
-        .until("the threads to be frozen", async || {
-            (freezer.get("freezer.state") == "FROZEN").then_some(())
-        })
-        .await;
+async fn freeze(world: &World, freezer: &Freezer, node: usize) {
+    freezer.freeze();
+    world.until("the threads to be frozen", async || freezer.is_frozen().then_some(())).await;
     world.history.record(Event::Frozen { node });
 }
 
@@ -179,14 +175,13 @@ const PERIODS_MET: u64 = 100;
 
 /// Limits first the leader and then another node to a tenth of a processor.
 pub(super) async fn starved(world: &mut World) -> Vec<Figure> {
-    let processor = ControlGroup::make("cpu");
     let mut figures = Vec::new();
     for is_leader in [true, false] {
         let leader = world.leader().await;
         let node = if is_leader { leader } else { others(world, leader)[0] };
         let rest = others(world, node);
         let (term, evicted) = (term(world, rest[0]).await, evictions(world).await);
-        processor.set("cpu.cfs_quota_us", "10000");
+        let processor = ControlGroup::with_processor(10);
         processor.take(world.cluster.node(node).pid());
         world.history.record(Event::FaultBegin { fault: format!("Starve({node})") });
         let withheld = withheld(&processor) + PERIODS_MET;
@@ -196,7 +191,7 @@ pub(super) async fn starved(world: &mut World) -> Vec<Figure> {
             })
             .await;
         let connects = world.connects_at(&rest).await;
-        processor.set("cpu.cfs_quota_us", "-1");
+        drop(processor);
         world.history.record(Event::FaultEnd { fault: format!("Starve({node})") });
         world.peace().await;
         let later = super::term(world, rest[0]).await;
