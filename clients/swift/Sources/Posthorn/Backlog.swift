@@ -29,6 +29,11 @@ struct Backlog: Sendable {
         bytes += entry.bytes
     }
 
+    mutating func putBack(_ entry: Entry) {
+        front.append(entry)
+        bytes += entry.bytes
+    }
+
     mutating func removeFirst() -> Entry? {
         if front.isEmpty {
             swap(&front, &back)

@@ -25,7 +25,7 @@ public final class Client: Sendable {
     private let engine: Confined<Engine>
     private let outlets: Outlets
 
-    /// `url` is that of a hub, such as `wss://HOST/client/hubs/orders`. Throws `InvalidArgument`.
+    /// `url` is that of a hub, such as `wss://HOST/client/hubs/orders.prod`. Throws `InvalidArgument`.
     public convenience init(url: URL, options: Options = Options()) throws {
         _ = try HubURL(url)
         try self.init(url: { url }, options: options)
@@ -68,6 +68,25 @@ public final class Client: Sendable {
         let join = Join(group: Name(group), last: last, after: after)
         engine.run { $0.join(join) }
         return Membership(join) { self.engine.run { $0.topics.leave(join) } }
+    }
+
+    /// Passes `events` to the handler, one at a time, until the client is closed or the task is cancelled.
+    ///
+    /// An error of the handler goes to `onError`. The handler then gets a message or a reset again after a pause. Until it
+    /// succeeds, the message is not reported as arrived, the stored position stays before it, and later events wait.
+    public func handle(isolation: isolated (any Actor)? = #isolation, _ handler: (Event) async throws -> Void) async {
+        await drain(outlets.events, isolation, handler)
+    }
+
+    /// The same for the events of a join. It throws like the join's sequence, and leaves when it ends.
+    public func handle(
+        _ membership: Membership,
+        isolation: isolated (any Actor)? = #isolation,
+        _ handler: (Event) async throws -> Void
+    ) async throws {
+        await drain(membership.join.mailbox, isolation, handler)
+        membership.leave()
+        if !Task.isCancelled, let error = membership.join.mailbox.failure { throw error }
     }
 
     /// Sends an event to the route with this name, and returns the reply, which has data if the route is two-way.
@@ -126,6 +145,34 @@ public final class Client: Sendable {
     /// Ends the connection, its joins and its requests.
     public func close() {
         engine.run { $0.connection.close() }
+    }
+
+    private func drain(_ mailbox: Mailbox, _ isolation: isolated (any Actor)?, _ handler: (Event) async throws -> Void) async {
+        while let event = await mailbox.borrow() {
+            let isHandled = await retry(event, isolation, handler)
+            mailbox.settle(isHandled: isHandled)
+            if !isHandled { return }
+        }
+    }
+
+    /// Returns false if the task is cancelled, or the client has closed, before the handler has succeeded.
+    private func retry(_ event: Event, _ isolation: isolated (any Actor)?, _ handler: (Event) async throws -> Void) async -> Bool {
+        var failures = 0
+        repeat {
+            do {
+                try await handler(event)
+                return true
+            } catch {
+                if Task.isCancelled { return false }
+                outlets.report(error)
+            }
+            switch event {
+            case .message, .reset: try? await Task.sleep(nanoseconds: UInt64(backoff(failures: failures) * 1e9))
+            case .values, .online, .removed: return true
+            }
+            failures += 1
+        } while !Task.isCancelled && status.state != .closed
+        return false
     }
 
     private func send(to target: Call.Target, _ data: Payload, _ options: RequestOptions) -> Task<Void, any Error> {

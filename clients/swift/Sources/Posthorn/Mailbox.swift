@@ -4,6 +4,7 @@
 //
 // * The executor never waits for a reader. A full mailbox replaces its messages with resets.
 // * An event keeps its mark until the reader asks for the next one.
+// * While an event is lent to a handler, no reader gets another.
 
 /// The place at which a new process must continue, as long as an event is not handled.
 struct Mark: Sendable {
@@ -20,6 +21,7 @@ final class Mailbox: Sendable {
         var backlog = Backlog()
         /// The mark of the event that the reader is handling. Several readers have several.
         var taken: [Mark] = []
+        var lent: Backlog.Entry?
         var waiters: [CheckedContinuation<Void, Never>] = []
         var hasEnded = false
         var failure: (any Error)?
@@ -52,7 +54,7 @@ final class Mailbox: Sendable {
     /// The marks of all unhandled events. If there are some, `onProgress` is called once when the reader has handled the next.
     func marks(onProgress: @escaping @Sendable () -> Void) -> [Mark] {
         contents.withLock { contents in
-            let marks = contents.taken + contents.backlog.entries.compactMap(\.mark)
+            let marks = contents.taken + [contents.lent?.mark].compactMap { $0 } + contents.backlog.entries.compactMap(\.mark)
             contents.onProgress = marks.isEmpty ? nil : onProgress
             return marks
         }
@@ -60,9 +62,31 @@ final class Mailbox: Sendable {
 
     /// Returns nothing after the end, or if the task is cancelled.
     func next() async -> Event? {
+        await next { contents, entry in if let mark = entry.mark { contents.taken.append(mark) } }
+    }
+
+    /// Like `next`, but the event stays unhandled until `settle`.
+    func borrow() async -> Event? {
+        await next { contents, entry in contents.lent = entry }
+    }
+
+    /// If the borrowed event is not handled, the next reader gets it.
+    func settle(isHandled: Bool) {
+        var callbacks: [(@Sendable () -> Void)?] = []
+        changeAndWake { contents in
+            guard let entry = contents.lent else { return }
+            contents.lent = nil
+            guard isHandled else { return contents.backlog.putBack(entry) }
+            callbacks = [entry.mark?.onHandled, contents.onProgress]
+            contents.onProgress = nil
+        }
+        for callback in callbacks { callback?() }
+    }
+
+    private func next(keep: (inout Contents, Backlog.Entry) -> Void) async -> Event? {
         finishHandling()
         while !Task.isCancelled {
-            switch take() {
+            switch take(keep) {
             case .event(let event): return event
             case .wait: await waitForChange()
             case .end: return nil
@@ -82,10 +106,11 @@ final class Mailbox: Sendable {
         for callback in callbacks { callback?() }
     }
 
-    private func take() -> Step {
+    private func take(_ keep: (inout Contents, Backlog.Entry) -> Void) -> Step {
         contents.withLock { contents in
+            if contents.lent != nil { return .wait }
             guard let entry = contents.backlog.removeFirst() else { return contents.hasEnded ? .end : .wait }
-            if let mark = entry.mark { contents.taken.append(mark) }
+            keep(&contents, entry)
             return .event(entry.event)
         }
     }
@@ -94,7 +119,8 @@ final class Mailbox: Sendable {
         await withTaskCancellationHandler {
             await withCheckedContinuation { waiter in
                 let waits = contents.withLock { contents in
-                    guard contents.backlog.isEmpty, !contents.hasEnded, !Task.isCancelled else { return false }
+                    let isIdle = contents.backlog.isEmpty && !contents.hasEnded
+                    guard isIdle || contents.lent != nil, !Task.isCancelled else { return false }
                     contents.waiters.append(waiter)
                     return true
                 }

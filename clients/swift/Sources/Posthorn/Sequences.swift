@@ -41,7 +41,7 @@ public final class Membership: AsyncSequence, Sendable {
         }
     }
 
-    private let join: Join
+    let join: Join
     private let onLeave: @Sendable () -> Void
 
     init(_ join: Join, onLeave: @escaping @Sendable () -> Void) {

@@ -1,4 +1,4 @@
-// The adapter for Apple's WebSocket. It needs no delegate, so the application may bring its own session.
+// The adapter for Apple's WebSocket. Each task has its own delegate, so the application may bring its own session.
 
 import Foundation
 
@@ -22,15 +22,17 @@ public final class URLSessionSocket: WebSocket {
         let task = session.webSocketTask(with: handshake.url, protocols: handshake.protocols)
         // The default is 1 MiB, and a message fails when it reaches the limit.
         task.maximumMessageSize = min(handshake.frameBytesMax, 1 << 30) + 1
+        let receiver = URLSessionReceiver(onEvent)
+        task.delegate = receiver
         task.resume()
         let pipe = AsyncStream<String>.makeStream()
         self.task = task
         outbox = pipe.continuation
-        // After a failure, `receive` fails too.
+        // The receiver learns of a failure, too.
         sender = Task { [texts = pipe.stream] in
             for await text in texts { try await task.send(.string(text)) }
         }
-        Task { onEvent(await Self.receive(from: task, onEvent)) }
+        receiver.receive(from: task)
     }
 
     public func send(_ text: String) {
@@ -48,24 +50,6 @@ public final class URLSessionSocket: WebSocket {
         Task { [sender] in
             _ = await sender.result
             cancel()
-        }
-    }
-
-    /// Returns the last event.
-    private static func receive(from task: URLSessionWebSocketTask, _ onEvent: @Sendable (SocketEvent) -> Void) async -> SocketEvent {
-        do {
-            while case .string(let text) = try await task.receive() { onEvent(.text(text)) }
-            return .notText
-        } catch let error as NSError where error.domain == NSPOSIXErrorDomain && error.code == Int(EMSGSIZE) {
-            return .tooLarge
-        } catch {
-            // The task may get its close code just after the failure.
-            if task.closeCode == .invalid { try? await Task.sleep(nanoseconds: 100_000_000) }
-            // The enumeration has no cases for codes such as 4001, but its raw value has them.
-            let code = task.closeCode.rawValue
-            // The full description of the error has the URL, and so the reconnection token.
-            if code == 0 { return .closed(code: 1006, reason: error.localizedDescription) }
-            return .closed(code: code, reason: String(decoding: task.closeReason ?? Data(), as: UTF8.self))
         }
     }
 }

@@ -12,6 +12,7 @@ final class Driver {
     }
 
     private var clients: [Int: Client] = [:]
+    private var retrying: Set<Int> = []
     private var joins: [Int: Membership] = [:]
     private var values: [Int: Values] = [:]
     private var questions: [Int: CheckedContinuation<String?, any Error>] = [:]
@@ -77,7 +78,17 @@ final class Driver {
                     ["state": status.state.rawValue, "cause": cause, "connectionId": status.connectionId, "userId": status.userId])
             }
         }
-        Task { for await event in client.events { pass(event, to: id) } }
+        if given?.retryHandlers == true {
+            retrying.insert(id)
+            Task { await client.handle { try await store($0, for: id, client: id) } }
+        } else {
+            Task { for await event in client.events { pass(event, to: id) } }
+        }
+    }
+
+    private func store(_ event: Event, for id: Int, client: Int) async throws {
+        pass(event, to: id)
+        if case .message = event { _ = try await ask(client, "store") }
     }
 
     private func askForURL(_ id: Int) async throws -> URL {
@@ -100,7 +111,13 @@ final class Driver {
         joins[id] = membership
         let joined = Task { if await membership.joined { report("joined", id) } }
         var failure: Value?
-        do { for try await event in membership { pass(event, to: id) } } catch { failure = describe(error) }
+        do {
+            if let clientId = command.client, retrying.contains(clientId) {
+                try await client.handle(membership) { try await store($0, for: id, client: clientId) }
+            } else {
+                for try await event in membership { pass(event, to: id) }
+            }
+        } catch { failure = describe(error) }
         await joined.value
         report("ended", id, ["error": failure])
     }

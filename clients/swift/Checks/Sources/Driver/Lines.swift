@@ -9,6 +9,7 @@ struct Command: Decodable {
         let patienceMs: Double?
         let frameBytesMax: Int?
         let positions: String?
+        let retryHandlers: Bool?
         let last: Int?
         let after: String?
         let values: Bool?

@@ -62,6 +62,28 @@ final class ReaderTests: XCTestCase {
         XCTAssertEqual(socket.acknowledged, [])
     }
 
+    func testAHandlerThatIsCancelledLeavesItsMessageToTheNext() async throws {
+        let socket = ScriptedSocket()
+        let client = try await socket.connect()
+        let begun = Log<Payload?>()
+        for id in 1...2 { socket.receive(#"{"type":"message","sequenceId":\#(id),"wantsAck":true,"dataType":"text","data":"\#(id)"}"#) }
+        let first = Task {
+            await client.handle { event in
+                begun.add(event.data)
+                try await Task.sleep(for: .seconds(600))
+            }
+        }
+        try await until { begun.all == ["1"] }
+        let second = Task { await client.handle { begun.add($0.data) } }
+        XCTAssertEqual(socket.acknowledged, [])
+        first.cancel()
+        try await until { socket.acknowledged.last == 2 }
+        client.close()
+        await second.value
+        XCTAssertEqual(begun.all, ["1", "1", "2"])
+        XCTAssertEqual(socket.errors.all.count, 0)
+    }
+
     func testAFullSequenceKeepsAMessageThatABackendWaitsFor() async throws {
         let socket = ScriptedSocket()
         let client = try await socket.connect()

@@ -99,6 +99,19 @@ final class SocketTests: XCTestCase {
         client.close()
     }
 
+    /// This much of Foundation's socket also works on Linux.
+    func testTheDefaultSocketReportsTheStatusOfARejectedHandshake() async throws {
+        let client = try Node.connect { options in
+            options.token = { "invalid" }
+            options.openSocket = URLSessionSocket.opener()
+        }
+        let statuses = record(client.statuses)
+        try await until { statuses.all.contains { $0.cause != nil } }
+        let cause = try XCTUnwrap(statuses.all.compactMap(\.cause).first).description
+        XCTAssertTrue(cause.hasPrefix("disconnected: 1006 the handshake was answered with 4"), cause)
+        client.close()
+    }
+
     func testARejectedHandshakeIsRepeatedAndItsCauseHasNoToken() async throws {
         let calls = Log<Int>()
         let client = try Node.connect { options in
