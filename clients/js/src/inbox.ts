@@ -10,7 +10,7 @@ import { pauseMs, Timer } from './timer.js';
 const ENTRIES_MAX = 10_000;
 
 export interface Entry {
-  handle(): Promise<void>;
+  handle(isDropped: () => boolean): Promise<void>;
   /** Where the next process continues until the entry is handled. */
   before?: { position?: string };
   /** Set if a backend waits for the message. */
@@ -25,7 +25,7 @@ export interface InboxOwner {
 
 export class Inbox {
   readonly #owner: InboxOwner;
-  readonly #entries: Entry[] = [];
+  #entries: Entry[] = [];
   readonly #timer = new Timer();
 
   constructor(owner: InboxOwner) {
@@ -49,21 +49,30 @@ export class Inbox {
     for (const entry of this.#entries) entry.before = undefined;
   }
 
+  /** A handler that is running may finish, but nothing waits for it. */
+  clear(): void {
+    this.#entries = [];
+    this.#timer.clear();
+  }
+
   onClosed(): void {
     this.#timer.clear();
   }
 
   async #drain(failures: number): Promise<void> {
+    const entries = this.#entries;
+    const isDropped = () => entries !== this.#entries;
     try {
       while (this.#entries[0]) {
-        await this.#entries[0].handle();
+        await this.#entries[0].handle(isDropped);
+        if (isDropped()) return;
         this.#entries.shift()?.release?.();
         this.#owner.onHandled();
         failures = 0;
       }
     } catch (error) {
       this.#owner.onError(error);
-      if (!this.#owner.isClosed()) this.#timer.set(pauseMs(failures), () => this.#drain(failures + 1));
+      if (!isDropped() && !this.#owner.isClosed()) this.#timer.set(pauseMs(failures), () => this.#drain(failures + 1));
     }
   }
 }

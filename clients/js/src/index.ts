@@ -33,9 +33,15 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
   const onError = (error: unknown): void => callSafely(() => (options.onError ?? console.error)(error), console.error);
   const guard = (callback: () => unknown): void => callSafely(callback, onError);
 
+  // After a close by the backend, the application still gets the last messages. After its own, it gets none.
+  const close = (): void => {
+    connection.close();
+    for (const topic of topics.all()) topic.inbox.clear();
+  };
+
   const owner: Owner = {
     url: async () => parseUrl(typeof url === 'function' ? await url() : url),
-    token: tokensOf(options, () => connection.close()),
+    token: tokensOf(options, close),
     positions: () => topics.positions(),
     hasSentData: () => calls.hasSentData,
     onConnected({ userId = null, expiresIn, groups }) {
@@ -179,7 +185,7 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
     pause: () => connection.pause(),
     resume: () => connection.resume(),
     networkChanged: () => connection.onNetworkChanged(),
-    close: () => connection.close(),
+    close,
   };
 }
 

@@ -48,6 +48,8 @@ export class Topic {
   /** The membership on this connection. `asked`: the node may have got a join. */
   #phase: 'none' | 'asked' | 'joined' | 'leaving' = 'none';
   #cancel?: () => void;
+  /** The join whose handler the inbox has called last. */
+  #running?: { join: Join; skip(): void };
   #last?: number;
   #online?: Notice;
   #values?: Values;
@@ -100,6 +102,7 @@ export class Topic {
     const joined = new Promise<boolean>((resolve) => (join.settle = resolve));
     if (this.#phase === 'leaving') this.#joins.add(join);
     else this.#admit(join);
+    this.#unblock();
     return { joined, leave: () => this.#leave(join) };
   }
 
@@ -140,13 +143,13 @@ export class Topic {
     this.#isHeard = false;
   }
 
-  /** The positions of another user say nothing about this one. */
+  /** The positions and the waiting messages of another user are not for this one. */
   onConnected(isOtherUser: boolean, isListed?: boolean): void {
     if (isListed) this.#isGiven = this.#isHeard = true;
     this.#hasGap ||= this.#hasBegun && (isOtherUser || !this.position) && this.#joins.size > 0;
     if (isOtherUser) {
       this.position = this.stored = undefined;
-      this.inbox.forgetPositions();
+      this.inbox.clear();
       this.#values?.all.clear();
       this.#values?.show();
     }
@@ -230,6 +233,7 @@ export class Topic {
   #leave(join: Join): void {
     join.settle(false);
     join.hasLeft = true;
+    this.#unblock();
     if (!this.#joins.delete(join) || this.#joins.size || this.#phase === 'leaving') return;
     if (this.#phase === 'none') return this.end();
     this.#phase = 'leaving';
@@ -322,14 +326,33 @@ export class Topic {
   /** A further attempt leaves out the joins that have succeeded. */
   #handlerOf(call: Call, joins: Join[]): Entry['handle'] {
     const succeeded = new Set<Join>();
-    return async () => {
+    return async (isDropped) => {
       for (const join of joins) {
         if (join.hasLeft || succeeded.has(join)) continue;
-        await call(join.options);
-        succeeded.add(join);
+        if (await this.#run(call, join)) succeeded.add(join);
+        if (isDropped()) return;
       }
       if (!joins.length || (this.#isGiven && !succeeded.size)) await call(this.#context.handlers);
     };
+  }
+
+  /** False if the handler was skipped. */
+  #run(call: Call, join: Join): Promise<boolean> {
+    return new Promise((resolve, reject) => {
+      let onError = reject;
+      const skip = () => {
+        onError = this.#context.onError;
+        resolve(false);
+      };
+      this.#running = { join, skip };
+      Promise.resolve(call(join.options)).then(() => resolve(true), (error) => onError(error));
+    });
+  }
+
+  /** No other handler waits for that of a join that has left. The timer lets a handler finish that leaves as its last step. */
+  #unblock(): void {
+    const running = this.#running;
+    if (running?.join.hasLeft) setTimeout(() => (this.#joins.size || this.#isGiven) && running.skip());
   }
 
   /** A callback may end any join, or add one. */

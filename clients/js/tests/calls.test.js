@@ -4,7 +4,7 @@ import { after, it } from 'node:test';
 import { connect } from 'posthorn-client';
 import { WebSocket } from 'ws';
 
-import { startCluster } from '../../conformance/tests/support/cluster.js';
+import { startCluster, tokenOf } from '../../conformance/tests/support/cluster.js';
 import { startMock } from '../../conformance/tests/support/mock.js';
 import { startUser, until } from './support/user.js';
 
@@ -137,4 +137,63 @@ it('with retryHandlers, a reset replaces too many waiting messages, and a join t
   join.leave();
   unblock();
   await until(() => [got, left], [[0, 'moved', 10_001], [1]]);
+});
+
+for (const [closer, expected] of [['application', [1]], ['backend', [1, 2]]]) {
+  it(`with retryHandlers, ${expected.length} of 2 handlers start if the ${closer} closes during the first`, async (t) => {
+    const got = [];
+    let unblock;
+    const blocked = new Promise((resolve) => (unblock = resolve));
+    let socket;
+    class Watched extends WebSocket {
+      watched = (socket = this);
+    }
+    const mock = await startMock(t);
+    const user = await startUser(t, mock, { WebSocket: Watched, retryHandlers: true, onMessage: (data) => got.push(data) && blocked });
+    await until(() => user.client.state, 'open');
+    for (const data of [1, 2]) mock.send({ type: 'message', dataType: 'json', data });
+    await user.join('marker').joined;
+    if (closer === 'application') user.client.close();
+    // The mock answers with the same code.
+    else socket.close(1000);
+    await until(() => user.client.state, 'closed');
+    unblock();
+    await new Promise(setImmediate);
+    assert.deepEqual(got, expected);
+  });
+}
+
+it('with retryHandlers, the next user gets no waiting messages of the last one', async (t) => {
+  let name = 'first-owner';
+  let hasFailed = false;
+  const got = [];
+  const onMessage = (data) => {
+    if (user.client.userId === 'next-owner') return got.push(data);
+    hasFailed = true;
+    throw new Error('the disk is full');
+  };
+  const user = await startUser(t, cluster, { retryHandlers: true, token: () => tokenOf(name), onMessage, onError() {} });
+  await until(() => user.client.state, 'open');
+  await cluster.publish(`@users/${name}`, 'private');
+  await until(() => hasFailed, true);
+  user.client.pause();
+  name = 'next-owner';
+  user.client.resume();
+  await until(() => user.client.userId, name);
+  await cluster.publish(`@users/${name}`, 'welcome');
+  await until(() => got.includes('welcome'), true);
+  assert.deepEqual(got, ['welcome']);
+});
+
+it('with retryHandlers, the unfinished handler of a join that has left holds up no other', async (t) => {
+  const user = await startUser(t, cluster, { retryHandlers: true });
+  const got = [];
+  for (const data of [1, 2]) {
+    const join = user.join('rejoined', { onMessage: (data) => new Promise(() => got.push(data)) });
+    await join.joined;
+    await cluster.publish('@groups/rejoined', data);
+    await until(() => got.at(-1), data);
+    join.leave();
+  }
+  assert.deepEqual(got, [1, 2]);
 });
