@@ -25,7 +25,7 @@ export function checkAudiences({ audience, publishes }) {
     const names = SELECTORS.some((name) => audience[name]) ? ['filter'] : [...SELECTORS, 'filter'];
     for (const name of names.filter((name) => name in audience)) {
         const value = audience[name];
-        const isAllowed = (value !== undefined && value !== null) || keeps('null_filters');
+        const isAllowed = (value !== undefined && value !== null) || (name === 'filter' && keeps('null_filters'));
         check(isAllowed, `\`audience.${name}\` is ${value}: leave it out to select more connections`);
     }
 }

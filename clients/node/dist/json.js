@@ -16,6 +16,7 @@ export function jsonOf(what, value) {
 /** For a program's data. `null` for `NaN` or an invalid `Date` is usual, and a typed array keeps its numbers. */
 export function dataJsonOf(what, value) {
     return write(what, value, (fault, member) => {
+        check(member !== value || !isThenable(member), fault);
         if (Object(member) === member && !isTypedArray(member))
             warnOnce(fault);
     });

@@ -1,5 +1,5 @@
 // Lets programs of release 0.5 work unchanged: by default with a warning, or by a name in the variable `POSTHORN_LEGACY`.
-const BEHAVIOURS = ['null_filters', 'unchecked_handlers', 'ignored_message_headers', 'fake_nodes'];
+const BEHAVIOURS = ['null_filters', 'unchecked_handlers', 'ignored_message_headers', 'fake_nodes', 'eager_calls', 'lazy_calls'];
 /** A warning can name a member of a program's data, so there is no end of different ones. */
 const WARNINGS_MAX = 100;
 const warnings = new Set();

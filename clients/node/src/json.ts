@@ -21,6 +21,7 @@ export function jsonOf(what: string, value: unknown): string {
 /** For a program's data. `null` for `NaN` or an invalid `Date` is usual, and a typed array keeps its numbers. */
 export function dataJsonOf(what: string, value: unknown): string {
   return write(what, value, (fault, member) => {
+    check(member !== value || !isThenable(member), fault);
     if (Object(member) === member && !isTypedArray(member)) warnOnce(fault);
   });
 }

@@ -33,6 +33,7 @@ it('data arrives as JSON writes it, with one warning if content is lost', async 
     assert.match(await send([{ item }]), /^posthorn: `item` in a message is /);
     assert.equal(await send([{ item }]), '');
   }
+  for (const promise of [Promise.resolve(1), { then() {} }]) await assert.rejects(send(promise), /a message is a Promise/);
   const block = { apiId: 'shop', stage: 'prod', userId: 'ann', durationS: NaN };
   await assert.rejects(broker.call('BanService/BlockClients', block), /`durationS` in the request is NaN/);
 });
@@ -75,6 +76,12 @@ it('the variable keeps blank filters, unchecked handlers and ignored keys', asyn
   }
   for (const where of [undefined, null, '']) assert.equal((await broker.publish({ user: 'ann', where }, 1)).accepted, 2);
   await assert.rejects(broker.publish({ user: 'ann', where: false }, 1), /`where` must be/);
+  for (const name of ['group', 'userId', 'connectionId']) {
+    const audience = { ...broker.audience({ everyone: true }), [name]: undefined };
+    await assert.rejects(broker.call('GroupService/Publish', { audience, text: 'private' }), /leave it out/);
+  }
+  const unfiltered = { ...broker.audience({ user: 'ann' }), filter: undefined };
+  assert.equal((await broker.call('GroupService/CountConnections', { audience: unfiltered })).connections, '2');
   const cart = { group: 'cart-1' };
   for (const item of ['tea', 'milk']) await broker.publish(cart, item, { headers: { 'Idempotency-Key': 'order-7' } });
   assert.deepEqual((await all(broker.history(cart))).map(({ data }) => data), ['tea', 'milk']);
