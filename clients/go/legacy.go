@@ -16,7 +16,7 @@ const (
 )
 
 // The libraries for all languages know the same names.
-var behaviours = []string{nullFilters, uncheckedHandlers, "ignored_message_headers", "fake_nodes"}
+var behaviours = []string{nullFilters, uncheckedHandlers, "ignored_message_headers", "fake_nodes", "eager_calls", "lazy_calls"}
 
 var unknownBehaviour sync.Once
 

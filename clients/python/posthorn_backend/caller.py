@@ -18,6 +18,7 @@ from .checks import check_positive, check_type, flag_of
 from .messages import Json
 from .policy import Batch, Failure, outcome_of
 from .pool import AVOID_S, Node, Pool
+from .reservations import ReservedKeys
 from .versions import Versions
 
 
@@ -77,6 +78,7 @@ class Caller:
         # httpx also takes True, and the path of a file with authorities.
         self._tls = check_type("tls", httpx.create_ssl_context(tls), ssl.SSLContext)
         self._versions = Versions()
+        self._reserved_keys = ReservedKeys()
         # The methods for which the log has said that they reach one cell only.
         self._warned: set[str] = set()
         self._timeouts = Timeouts(call_s=timeout_s, attempt_s=attempt_timeout_s, change_s=change_timeout_s)

@@ -11,39 +11,48 @@ from .caller import Caller, Steps, T
 from .checks import check_name, check_type, names_of
 from .encoding import payload_of
 from .errors import BatchError, PosthornError
+from .legacy import keeps
 from .messages import Audience, Json, Member, Message, Options, PostOptions, Publish, Result
 from .messages import ValueOptions, data_of, result_of
 from .policy import Batch
+from .reservations import Reservation
 
 if TYPE_CHECKING:
     from .client import AsyncClient, Client
 
 P = ParamSpec("P")
-# The methods that can change values, and the most changes that a call of each can have.
-CHANGES_MAX = {"publish": 1, "set_value": 1, "remove_value": 1, "publish_batch": 1000}
 
 
-class _Reserving(partial[Any]):
-    """An async function that reserves its versions when it is called. It does all else when its result is awaited.
+class _Eager(partial[Any]):
+    """An async function that reads its arguments when it is called, and not when its result is awaited.
 
-    As a `partial` of an async function, it still is one for frameworks that ask.
+    So changes of values get their versions in the order of the calls. As a `partial` of an async function, it still is
+    one for frameworks that ask.
     """
 
     steps: Callable[..., Steps[Any]]
 
     def __call__(self, client: "AsyncClient", /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        reservation = client._versions.reserve(CHANGES_MAX[self.steps.__name__])
+        if keeps("lazy_calls"):
+            lazy: Coroutine[Any, Any, Any] = self.func(client, *args, **kwargs)
+            return lazy
+        reservation = Reservation(client._versions)
+        try:
+            with reservation.collecting():
+                steps = self.steps(client, *args, **kwargs)
+        except Exception as error:
+            return _raise(error)
 
         @wraps(self.steps)
-        async def change() -> Any:
-            with reservation.use():
-                steps = self.steps(client, *args, **kwargs)
-            try:
+        async def run() -> Any:
+            with reservation.running():
                 return await client._run(steps)
-            finally:
-                reservation.overtake_earlier()
 
-        return change()
+        return client._run(steps) if keeps("eager_calls") else run()
+
+
+async def _raise(error: Exception) -> None:
+    raise error
 
 
 class operation(Generic[P, T]):
@@ -57,11 +66,9 @@ class operation(Generic[P, T]):
             return await client._run(steps(client, *args, **kwargs))
 
         self._plain, self._awaited = wraps(steps)(plain), wraps(steps)(awaited)
-        self._async_method: Callable[..., Any] = self._awaited
-        if steps.__name__ in CHANGES_MAX:
-            reserving = _Reserving(self._awaited)
-            reserving.steps = steps
-            self._async_method = update_wrapper(reserving, steps)
+        self._eager = _Eager(self._awaited)
+        self._eager.steps = steps
+        update_wrapper(self._eager, steps)
 
     @overload
     def __get__(self, client: "Client", owner: Any) -> Callable[P, T]: ...
@@ -70,7 +77,7 @@ class operation(Generic[P, T]):
     def __get__(self, client: Any, owner: Any) -> Any:
         if not hasattr(owner, "__aenter__"):
             return self._plain if client is None else MethodType(self._plain, client)
-        return self._awaited if client is None else MethodType(self._async_method, client)
+        return self._awaited if client is None else MethodType(self._eager, client)
 
 
 class Calls(Caller):
@@ -85,7 +92,7 @@ class Calls(Caller):
         if isinstance(publishes, str | bytes | Mapping) or not isinstance(publishes, Iterable):
             raise TypeError(f"publishes must be a list of Publish, but is {type(publishes).__name__}")
         publishes = [check_type("each of publishes", each, Publish) for each in publishes]
-        return self._publish_all(Batch(publishes, [self._request_of(each) for each in publishes]))
+        return self._publish_all(publishes, [self._request_of(each) for each in publishes])
 
     @operation
     def post(self, connection_id: str, data: object, **options: Unpack[PostOptions]) -> Steps[None]:
@@ -211,12 +218,17 @@ class Calls(Caller):
         return {**fields, of.selector: of.name} if of.selector else fields
 
     def _request_of(self, publish: Publish) -> Json:
-        return self._versions.number({"audience": self.audience(publish.to), **publish.fields})
+        request = {"audience": self.audience(publish.to), **publish.fields}
+        numbered = self._versions.number(request)
+        if numbered is not request:
+            self._reserved_keys.add((publish.to.selector, publish.to.name, publish.key), numbered)
+        return numbered
 
     def _publish(self, publish: Publish) -> Steps[Result]:
         return _result_of(self._call("GroupService/Publish", self._request_of(publish)))
 
-    def _publish_all(self, batch: Batch) -> Steps[list[Result]]:
+    def _publish_all(self, publishes: list[Publish], requests: list[Json]) -> Steps[list[Result]]:
+        batch = Batch(publishes, requests)
         if not batch.pending:
             return []
         cause = None

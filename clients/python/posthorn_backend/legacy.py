@@ -1,11 +1,13 @@
-"""The behaviours of release 0.5 that the variable `POSTHORN_LEGACY` keeps, so that its programs work unchanged."""
+"""The behaviours of earlier releases that the variable `POSTHORN_LEGACY` keeps, so that their programs work."""
 
 import os
 import warnings
 from typing import Literal, get_args
 
 # The libraries for all languages know the same names.
-Behaviour = Literal["null_filters", "unchecked_handlers", "ignored_message_headers", "fake_nodes"]
+Behaviour = Literal[
+    "null_filters", "unchecked_handlers", "ignored_message_headers", "fake_nodes", "eager_calls", "lazy_calls"
+]
 
 
 def keeps(behaviour: Behaviour) -> bool:

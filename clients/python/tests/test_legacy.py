@@ -1,6 +1,7 @@
-"""Programs of release 0.5 get that release's results: by default, or with a name in `POSTHORN_LEGACY`."""
+"""Programs of earlier releases get their results: by default, or with a name in `POSTHORN_LEGACY`."""
 
 import asyncio
+from uuid import uuid4
 
 import httpx
 import pytest
@@ -16,23 +17,70 @@ def cluster(api_file):
         yield cluster
 
 
-def test_a_call_that_is_awaited_later_counts_and_reads_its_data_then(cluster):
-    board = group("map-deferred")
+def values_after(cluster, program):
+    board = group(f"map-{uuid4().hex}")
 
-    async def change():
+    async def run():
         async with AsyncClient(cluster.nodes, api="news", stage="prod") as broker:
-            state = {}
-            removal = broker.remove_value(board, "typing")
-            saving = broker.set_value(board, "state", state)
-            delayed = broker.publish_batch([Publish(board, "older", key="last")])
-            await broker.set_value(board, "typing", "ann")
-            state["moves"] = 1
-            await removal
-            await saving
-            await asyncio.gather(delayed, broker.set_value(board, "last", "newer"))
+            await program(broker, board)
 
-    asyncio.run(change())
-    assert cluster.broker.values(board) == {"state": {"moves": 1}, "last": "newer"}
+    asyncio.run(run())
+    return cluster.broker.values(board)
+
+
+@pytest.mark.parametrize("in_task", ["neither", "set", "removal"])
+@pytest.mark.parametrize(("legacy", "expected"), [("", {}), ("lazy_calls", {}), ("eager_calls", {"typing": "ann"})])
+def test_a_change_that_is_awaited_after_a_later_one(cluster, monkeypatch, in_task, legacy, expected):
+    async def program(broker, board):
+        calls = {"removal": broker.remove_value(board, "typing"), "set": broker.set_value(board, "typing", "ann")}
+        for name in ("set", "removal"):
+            await (asyncio.create_task(calls[name]) if name == in_task else calls[name])
+
+    monkeypatch.setenv("POSTHORN_LEGACY", legacy)
+    assert values_after(cluster, program) == expected
+
+
+def test_a_delayed_batch_wins_only_over_changes_that_have_ended(cluster):
+    async def program(broker, board):
+        delayed = broker.publish_batch([Publish(board, "delayed", key=key) for key in "ab"])
+        for key in "ab":
+            await broker.set_value(board, key, "ended")
+        await asyncio.gather(delayed, broker.set_value(board, "b", "newer"))
+
+    assert values_after(cluster, program) == {"a": "delayed", "b": "newer"}
+
+
+@pytest.mark.parametrize("at_once", [1, 3, 10])
+def test_changes_in_tasks_keep_the_order_of_the_calls(cluster, at_once):
+    async def program(broker, board):
+        semaphore = asyncio.Semaphore(at_once)
+
+        async def limited(call):
+            async with semaphore:
+                await call
+
+        calls = [broker.set_value(board, "price", price) for price in range(10)]
+        await broker.publish(group("other"), "hello")
+        await broker.set_value(group("map-other"), "price", 0)
+        await broker.set_value(board, "other", 0)
+        await asyncio.gather(*map(limited, reversed(calls)))
+
+    assert values_after(cluster, program) == {"price": 9, "other": 0}
+
+
+@pytest.mark.parametrize(("legacy", "expected"), [("", "abc"), ("eager_calls", "abc"), ("lazy_calls", "ccc")])
+def test_when_a_call_reads_its_data(cluster, monkeypatch, legacy, expected):
+    async def program(broker, board):
+        row = {}
+        calls = []
+        for key in "abc":
+            row["name"] = key
+            calls.append(broker.set_value(board, key, row))
+        await asyncio.gather(*calls)
+
+    monkeypatch.setenv("POSTHORN_LEGACY", legacy)
+    values = values_after(cluster, program)
+    assert [values[key]["name"] for key in "abc"] == list(expected)
 
 
 def test_none_is_no_key_and_no_list_of_exceptions(cluster):
