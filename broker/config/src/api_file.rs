@@ -19,6 +19,9 @@ use crate::size::NodeSize;
 use crate::source::Texts;
 use crate::{definitions, schema, source};
 
+pub(super) const API_PREFIX: &str = "apis.";
+pub(super) const DOMAIN_PREFIX: &str = "domain_names.";
+
 /// A file of `api_files`.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -42,13 +45,6 @@ pub(super) struct ApiFile {
     pub(super) warnings: Vec<ConfigError>,
     /// Its own text, and those of the files that it names.
     pub(super) texts: Texts,
-}
-
-/// A name that only one file can define.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Name {
-    Api(Arc<str>),
-    Domain(DomainName),
 }
 
 impl ApiFile {
@@ -101,9 +97,10 @@ impl ApiFile {
         file
     }
 
-    pub(super) fn names(&self) -> impl Iterator<Item = Name> {
-        let apis = self.apis.iter().map(|api| Name::Api(api.id.clone()));
-        apis.chain(self.domains.keys().cloned().map(Name::Domain))
+    /// The names that only one file can define, as their keys: `apis.chat`, or `domain_names.ws.example.com`.
+    pub(super) fn names(&self) -> impl Iterator<Item = String> {
+        let apis = self.apis.iter().map(|api| format!("{API_PREFIX}{}", api.id));
+        apis.chain(self.domains.keys().map(|name| format!("{DOMAIN_PREFIX}{name}")))
     }
 
     pub(super) fn references(&self) -> impl Iterator<Item = &Reference> {
@@ -111,20 +108,13 @@ impl ApiFile {
     }
 
     /// The error for one of its names that another file also defines.
-    pub(super) fn conflict(&self, name: &Name, other: &Path) -> ConfigError {
+    pub(super) fn conflict(&self, name: &str, other: &Path) -> ConfigError {
         let other = other.display();
-        let (key, rule) = match name {
-            Name::Api(id) => (
-                format!("apis.{id}"),
-                format!("duplicate API ID, also in {other}: rename one of the APIs"),
-            ),
-            Name::Domain(name) => (
-                format!("domain_names.{name}"),
-                format!(
-                    "duplicate domain name, also in {other}: put all its api_mappings in one place"
-                ),
-            ),
+        let rule = if name.starts_with(API_PREFIX) {
+            format!("duplicate API ID, also in {other}: rename one of the APIs")
+        } else {
+            format!("duplicate domain name, also in {other}: put all its api_mappings in one place")
         };
-        ConfigError::rule(&self.path, &key, rule)
+        ConfigError::rule(&self.path, name, rule)
     }
 }

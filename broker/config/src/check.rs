@@ -20,6 +20,7 @@ pub struct CheckedApis {
     pub warnings: Vec<ConfigError>,
     /// By API ID. They equal those of the nodes that serve the files.
     pub api_digests: BTreeMap<String, String>,
+    pub has_domain_names: bool,
 }
 
 /// Checks a file or a folder as if it were the only entry of `api_files`. A node's configuration in the folder is skipped.
@@ -65,12 +66,13 @@ fn check(files: Vec<PathBuf>, instead: &Texts) -> Result<CheckedApis, ConfigErro
     let previous = Previous::default();
     let mut selection = Selection::new(&previous, NodeSize::default(), &findings);
     files.into_iter().for_each(|file| selection.add(file, instead.clone()));
-    let (files, _) = selection.finish(&[]);
+    let files = selection.finish(&[]).files;
     shared_stages::warn(&files, None, &findings);
     if let Some(errors) = findings.tolerated() {
         return Err(errors);
     }
     let definitions = Definitions::of(files.iter().map(|file| &file.tree));
     let (api_digests, warnings) = findings.finish(Some(definitions.api_digests))?;
-    Ok(CheckedApis { warnings, api_digests })
+    let has_domain_names = files.iter().any(|file| !file.domains.is_empty());
+    Ok(CheckedApis { warnings, api_digests, has_domain_names })
 }

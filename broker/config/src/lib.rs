@@ -86,8 +86,8 @@ use crate::node::{
 use crate::previous::Previous;
 use crate::principals::{PrincipalSettings, RawPrincipal};
 use crate::secret::Secrets;
-use crate::selection::Selection;
 pub use crate::selection::Verdicts;
+use crate::selection::{Selected, Selection};
 use crate::size::{MACHINE, NodeSize};
 use crate::source::Texts;
 pub use crate::source::yaml_files_in;
@@ -226,23 +226,29 @@ impl RawConfig {
         size: NodeSize,
         previous: &Previous,
         findings: &Findings,
-    ) -> (Vec<ApiFile>, Verdicts) {
+    ) -> Selected {
         let own =
             RawApiFile { apis: take(&mut self.apis), domain_names: take(&mut self.domain_names) };
-        let mut selection = Selection::new(previous, size, findings);
+        let listed = listing::api_files(path, &self.api_files, previous, findings);
+        let mut previous = previous.clone();
+        previous.follow_renames(&[&listed[..], &[path.to_owned()]].concat());
+        let mut selection = Selection::new(&previous, size, findings);
         selection.add_main(ApiFile::validate(path, &own, size, findings));
-        for file in listing::api_files(path, &self.api_files, previous, findings) {
+        for file in listed {
             selection.add(file, Texts::default());
         }
-        let (files, verdicts) = selection.finish(&usage::references(&self.usage_plans));
-        shared_stages::warn(&files, self.default_api.as_deref(), findings);
+        let selected = selection.finish(&usage::references(&self.usage_plans));
+        shared_stages::warn(&selected.files, self.default_api.as_deref(), findings);
+        // A file that is left out may have the API.
         if let Some(id) = &self.default_api
-            && files.iter().flat_map(|file| &file.apis).all(|api| api.id != *id)
+            && selected.served.left_out.is_empty()
+            && selected.files.iter().flat_map(|file| &file.apis).all(|api| api.id != *id)
         {
             let rule = format!("has no effect, because there is no API `{id}`: correct the ID");
             findings.at(path, "").warn(Fault::new("default_api", rule));
+            self.default_api = None;
         }
-        (files, verdicts)
+        selected
     }
 }
 
@@ -261,13 +267,16 @@ impl Config {
     /// `fallback_cause` has their errors. The node keeps its size, so that a lower limit for new clients takes nothing from the
     /// open connections.
     ///
-    /// `accepted_elsewhere` has the [`Verdicts::accepted_files`] of other nodes. `check` finds further errors in the main file.
+    /// `owners` has the [`Verdicts::owners`] of other nodes, if they were asked. `check` finds further errors in the main file.
     pub fn load_again(
         &self,
-        accepted_elsewhere: BTreeSet<String>,
+        owners: Option<BTreeMap<String, String>>,
         check: &dyn Fn(&Config) -> Result<(), ConfigErrors>,
     ) -> Loaded {
-        let previous = Previous { accepted_elsewhere, ..self.served.clone() };
+        let mut previous = self.served.clone();
+        if let Some(owners) = owners {
+            previous.learn(&self.path, owners);
+        }
         Loader { size: Some(self.size), previous, ..Loader::new(&self.path) }.load(check)
     }
 
@@ -279,6 +288,10 @@ impl Config {
     /// Saves the definitions for a later start. Call it only with definitions that are in use, so that they
     /// are valid.
     pub fn keep_definitions(&self) -> io::Result<()> {
+        // The next start would take the saved files for the owners of their names.
+        if self.verdicts.is_provisional {
+            return Ok(());
+        }
         fallback::keep(&self.served.own_texts(), &self.node.data_dir)
     }
 
@@ -327,7 +340,8 @@ impl Config {
         source::warn_of_old_names(path, environment, |file, old| findings.at(file, "").warn(old));
         let folder = path.parent().unwrap_or(Path::new(""));
         let whole = findings.at(path, "");
-        let (api_files, verdicts) = written.take_apis(path, size, previous, findings);
+        let Selected { files: api_files, verdicts, served } =
+            written.take_apis(path, size, previous, findings);
         let secrets = Secrets { folder, environment };
         let of_principals = findings.at(path, "principals");
         let principals = principals::validate(&written.principals, &secrets, &of_principals);
@@ -351,7 +365,6 @@ impl Config {
         let domains = api_files.iter().flat_map(|file| &file.domains);
         let addresses = domain::addresses(domains, &apis, &aws.region);
         let definitions = Definitions::of(api_files.iter().map(|file| &file.tree));
-        let files = api_files.into_iter().map(|file| (file.path, file.texts)).collect();
         let config = Config {
             path: path.to_owned(),
             files: BTreeSet::new(),
@@ -376,7 +389,7 @@ impl Config {
             addresses: Arc::new(addresses.with_default_api(written.default_api)),
             definitions: Arc::new(definitions),
             size,
-            served: Previous { files, ..Previous::default() },
+            served,
             verdicts,
             fallback_cause: None,
         };

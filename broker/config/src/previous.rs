@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use posthorn_api_gateway::address::{DomainName, Target};
+use posthorn_api_gateway::address::Target;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::api_file::Name;
+use crate::api_file::{API_PREFIX, DOMAIN_PREFIX};
 use crate::source::{self, Texts};
 
 #[derive(Debug, Clone, Default)]
@@ -16,8 +16,12 @@ pub(super) struct Previous {
     /// By the path of the main file and of each API file: its own text, and those of the keys and schemas that it names. After
     /// a restart, only its own text is known.
     pub(super) files: BTreeMap<PathBuf, Texts>,
-    /// The API files that other nodes accept.
-    pub(super) accepted_elsewhere: BTreeSet<String>,
+    /// The file that owns each [name](crate::api_file::ApiFile::names), even if that file is left out.
+    pub(super) owners: BTreeMap<String, PathBuf>,
+    /// The files that existed, but were left out.
+    pub(super) left_out: BTreeSet<PathBuf>,
+    /// Whether `owners` is complete: the node has served all its files, or has asked the other nodes.
+    pub(super) knows_owners: bool,
 }
 
 /// The parts of a file that concern other files.
@@ -45,7 +49,49 @@ struct Stage {
 impl Previous {
     pub(super) fn of_own_texts(texts: BTreeMap<PathBuf, String>) -> Previous {
         let files = texts.into_iter().map(|(path, text)| (path.clone(), Texts::of(&path, &text)));
-        Previous { files: files.collect(), ..Previous::default() }
+        let mut previous = Previous { files: files.collect(), ..Previous::default() };
+        for path in previous.files.keys() {
+            let outline = previous.outline(path).unwrap_or_default();
+            previous.owners.extend(outline.names().map(|name| (name, path.clone())));
+        }
+        previous
+    }
+
+    /// Adds the owners that other nodes know. Their paths are relative to the folder of the main file.
+    pub(super) fn learn(&mut self, main: &Path, owners: BTreeMap<String, String>) {
+        let folder = main.parent().unwrap_or(Path::new(""));
+        for (name, file) in owners {
+            self.owners.entry(name).or_insert_with(|| folder.join(file));
+        }
+        self.knows_owners = true;
+    }
+
+    /// A file that is no longer `listed` counts as renamed if just one new file beside it mentions all its APIs. So a mistake
+    /// in that file removes no API.
+    pub(super) fn follow_renames(&mut self, listed: &[PathBuf]) {
+        let gone: Vec<_> =
+            self.files.keys().filter(|file| !listed.contains(file)).cloned().collect();
+        for old in gone {
+            let apis = self.outline(&old).unwrap_or_default().apis;
+            let is_successor = |file: &&PathBuf| {
+                let is_new = !self.files.contains_key(*file) && !self.left_out.contains(*file);
+                is_new
+                    && file.parent() == old.parent()
+                    && !apis.is_empty()
+                    && source::peek(file).is_ok_and(|text| apis.keys().all(|id| has_key(&text, id)))
+            };
+            let [new] = listed.iter().filter(is_successor).collect::<Vec<_>>()[..] else {
+                continue;
+            };
+            let mut texts = self.files.remove(&old).unwrap_or_default();
+            let text = texts.0.remove(&old).unwrap_or_default();
+            texts.0.insert(new.clone(), text);
+            self.files.insert(new.clone(), texts);
+            self.owners
+                .values_mut()
+                .filter(|file| **file == old)
+                .for_each(|file| file.clone_from(new));
+        }
     }
 
     /// The texts that may be saved, because they contain no key.
@@ -105,13 +151,10 @@ impl Previous {
 }
 
 impl Outline {
-    pub(super) fn defines(&self, name: &Name) -> bool {
-        match name {
-            Name::Api(id) => self.apis.contains_key(id),
-            Name::Domain(name) => {
-                self.domain_names.keys().any(|own| own.parse::<DomainName>().as_ref() == Ok(name))
-            }
-        }
+    fn names(&self) -> impl Iterator<Item = String> {
+        let apis = self.apis.keys().map(|id| format!("{API_PREFIX}{id}"));
+        let domains = self.domain_names.keys().map(|name| name.to_ascii_lowercase());
+        apis.chain(domains.map(|name| format!("{DOMAIN_PREFIX}{name}")))
     }
 
     pub(super) fn refers_to(&self, target: &Target) -> bool {
@@ -119,4 +162,12 @@ impl Outline {
         let mut stages = sections.flat_map(|section| &section.api_stages);
         stages.any(|one| one.api_id == target.api && one.stage == target.stage)
     }
+}
+
+/// The text need not be valid YAML.
+fn has_key(text: &str, key: &str) -> bool {
+    let words = text.split(|letter: char| letter.is_whitespace() || "{,".contains(letter));
+    words
+        .filter_map(|word| word.strip_suffix(':'))
+        .any(|word| word.trim_matches(['"', '\'']) == key)
 }

@@ -3,7 +3,7 @@
 //! A rejected file is replaced by the version that the node served before, or else left out. Invariants:
 //!
 //! * No two selected files define the same API ID or domain name.
-//! * A file keeps the names that it has. A node without that knowledge follows the other nodes, and never guesses: the wrong
+//! * A file keeps its names, even while it is left out. A node without that knowledge follows the other nodes, and never guesses: the wrong
 //!   file could lack the API's authorizer.
 //! * No file is rejected because another has dropped a stage that it refers to. That reference is reported, and leads nowhere.
 
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::api::Api;
-use crate::api_file::{ApiFile, Name};
+use crate::api_file::{API_PREFIX, ApiFile};
 use crate::error::ConfigError;
 use crate::findings::Findings;
 use crate::previous::{Outline, Previous};
@@ -24,12 +24,24 @@ use crate::source::Texts;
 /// The decisions of a node about its `api_files`.
 #[derive(Debug, Clone, Default)]
 pub struct Verdicts {
-    /// The files that it serves as they are, relative to the main file if they are below its folder.
-    pub accepted_files: Vec<String>,
+    /// The file that owns each API and domain name, by a key such as `apis.chat`. Paths are relative to the main file, if they
+    /// are below its folder.
+    pub owners: BTreeMap<String, String>,
+    /// The APIs that it cannot serve, because it has no valid version of their file.
+    pub missing_apis: Vec<String>,
     /// The APIs that it serves from an earlier version of their file.
     pub outdated_apis: Vec<String>,
     /// Whether files are rejected only because the node does not know which of them owns a name.
     pub is_undecided: bool,
+    /// Whether the node must ask the others before it serves clients: a file that it has left out may own any name.
+    pub is_provisional: bool,
+}
+
+pub(super) struct Selected {
+    pub(super) files: Vec<ApiFile>,
+    pub(super) verdicts: Verdicts,
+    /// For the next selection.
+    pub(super) served: Previous,
 }
 
 pub(super) struct Selection<'a> {
@@ -49,6 +61,8 @@ struct Slot {
     /// None if the file is left out.
     served: Option<ApiFile>,
     is_rejected: bool,
+    /// Whether the previous version lacks a valid key or schema. It is kept for later.
+    is_dormant: bool,
     /// The previous version, which is parsed only if needed.
     before: OnceCell<Option<Outline>>,
 }
@@ -57,9 +71,8 @@ struct Slot {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Right {
     None,
-    AcceptedElsewhere,
     MainFile,
-    ServedBefore,
+    Owner,
 }
 
 impl<'a> Selection<'a> {
@@ -84,7 +97,7 @@ impl<'a> Selection<'a> {
     }
 
     /// `of_main` are the main file's references outside `domain_names`.
-    pub(super) fn finish(mut self, of_main: &[Reference]) -> (Vec<ApiFile>, Verdicts) {
+    pub(super) fn finish(mut self, of_main: &[Reference]) -> Selected {
         self.reject_new_mistakes(of_main);
         while self.settle_conflicts() {}
         let apis = self.apis();
@@ -99,14 +112,15 @@ impl<'a> Selection<'a> {
                 }
             }
         }
-        let verdicts = self.verdicts();
+        let served = self.served();
+        let verdicts = self.verdicts(&served);
         let files: Vec<_> = self.slots.into_iter().filter_map(|slot| slot.served).collect();
         debug_assert_eq!(
             files.iter().flat_map(ApiFile::names).count(),
             files.iter().flat_map(ApiFile::names).collect::<BTreeSet<_>>().len()
         );
         files.iter().for_each(|file| self.findings.warn_of_all(&file.warnings));
-        (files, verdicts)
+        Selected { files, verdicts, served }
     }
 
     /// Rejects each file whose change adds a reference to a stage that cannot exist.
@@ -134,9 +148,9 @@ impl<'a> Selection<'a> {
 
     /// Rejects some of the files that share a name. Returns false if there are none.
     fn settle_conflicts(&mut self) -> bool {
-        let mut rivals: BTreeMap<Name, Vec<usize>> = BTreeMap::new();
+        let mut rivals: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for (index, slot) in self.slots.iter().enumerate() {
-            for name in slot.served.iter().flat_map(ApiFile::names) {
+            for name in self.names(slot) {
                 rivals.entry(name).or_default().push(index);
             }
         }
@@ -165,20 +179,18 @@ impl<'a> Selection<'a> {
     }
 
     /// The only one of these files with the strongest right.
-    fn owner(&self, name: &Name, files: &[usize]) -> Option<(Right, usize)> {
+    fn owner(&self, name: &str, files: &[usize]) -> Option<(Right, usize)> {
         let mut rights: Vec<_> =
             files.iter().map(|index| (self.right(&self.slots[*index], name), *index)).collect();
         rights.sort();
         rights.pop().filter(|(best, _)| rights.iter().all(|(other, _)| other < best))
     }
 
-    fn right(&self, slot: &Slot, name: &Name) -> Right {
-        if self.before(slot).is_some_and(|before| before.defines(name)) {
-            Right::ServedBefore
+    fn right(&self, slot: &Slot, name: &str) -> Right {
+        if self.previous.owners.get(name) == Some(&slot.path) {
+            Right::Owner
         } else if slot.is_main {
             Right::MainFile
-        } else if self.previous.accepted_elsewhere.contains(&self.name_of(&slot.path)) {
-            Right::AcceptedElsewhere
         } else {
             Right::None
         }
@@ -195,6 +207,7 @@ impl<'a> Selection<'a> {
             if !slot.is_rejected {
                 let read = |instead| ApiFile::read(&slot.path, instead, self.size).ok();
                 slot.served = self.previous.restore(&slot.path, read);
+                slot.is_dormant = slot.served.is_none();
             }
         }
         slot.is_rejected = true;
@@ -208,13 +221,49 @@ impl<'a> Selection<'a> {
         self.slots.iter().flat_map(Slot::apis).cloned().collect()
     }
 
-    fn verdicts(&self) -> Verdicts {
-        let accepted = self.slots.iter().filter(|slot| !slot.is_rejected && !slot.is_main);
+    /// The names that a file defines, or that stay reserved for it.
+    fn names(&self, slot: &Slot) -> Vec<String> {
+        if let Some(file) = &slot.served {
+            return file.names().collect();
+        }
+        let owned = self.previous.owners.iter().filter(|(_, owner)| **owner == slot.path);
+        owned.map(|(name, _)| name.clone()).collect()
+    }
+
+    fn served(&self) -> Previous {
+        let mut served = Previous::default();
+        for slot in &self.slots {
+            let dormant = self.previous.files.get(&slot.path).filter(|_| slot.is_dormant);
+            let texts = slot.served.as_ref().map(|file| &file.texts).or(dormant);
+            served.files.extend(texts.map(|texts| (slot.path.clone(), texts.clone())));
+            served
+                .owners
+                .extend(self.names(slot).into_iter().map(|name| (name, slot.path.clone())));
+            served.left_out.extend(slot.served.is_none().then(|| slot.path.clone()));
+        }
+        served.knows_owners = self.previous.knows_owners || served.left_out.is_empty();
+        if !served.knows_owners {
+            served.owners.retain(|name, _| self.previous.owners.contains_key(name));
+        }
+        served
+    }
+
+    fn verdicts(&self, served: &Previous) -> Verdicts {
         let rejected = self.slots.iter().filter(|slot| slot.is_rejected);
+        let missing = served.owners.iter().filter(|(_, file)| served.left_out.contains(*file));
         Verdicts {
-            accepted_files: accepted.map(|slot| self.name_of(&slot.path)).collect(),
+            owners: served
+                .owners
+                .iter()
+                .map(|(name, file)| (name.clone(), self.name_of(file)))
+                .collect(),
+            missing_apis: missing
+                .filter_map(|(name, _)| name.strip_prefix(API_PREFIX))
+                .map(str::to_owned)
+                .collect(),
             outdated_apis: rejected.flat_map(Slot::apis).map(|api| api.id.to_string()).collect(),
             is_undecided: self.is_undecided,
+            is_provisional: !served.knows_owners,
         }
     }
 

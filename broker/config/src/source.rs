@@ -337,7 +337,7 @@ pub(super) fn contains(file: &Path, text: &str) -> bool {
 }
 
 /// Like [`text_of`], without a note. A file that was read already has the same text again.
-fn peek(file: &Path) -> io::Result<String> {
+pub(super) fn peek(file: &Path) -> io::Result<String> {
     let known =
         NOTES.with_borrow(|notes| notes.instead.0.get(file).or(notes.texts.0.get(file)).cloned());
     known.map_or_else(|| text_file::read(file, FILE_BYTES_MAX), Ok)

@@ -231,6 +231,10 @@ where
     match returning.authorize(&edge.gateway, hub, &parts, address) {
         Ok(scope) => return recover(edge, socket, returning, scope).await,
         Err(Rejected::ForGood) => refuse_recovery(edge, socket.stream, &returning).await,
+        Err(Rejected::NotHere) => {
+            let reply = Reply::message(503, "Service Unavailable").with("Retry-After", "1");
+            refuse(edge, &mut socket.stream, Refused::UnknownStage, reply).await;
+        }
         Err(Rejected::ByPolicy(Refusal { status, message, retry_after, label, .. })) => {
             let reply = Reply::message(status, &message).with_retry_after(retry_after);
             refuse(edge, &mut socket.stream, label, reply).await;

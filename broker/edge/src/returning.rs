@@ -42,6 +42,8 @@ pub(super) struct Returning {
 pub(super) enum Rejected {
     /// The client can never have this connection, and should open a new one.
     ForGood,
+    /// This node lacks the API, so the client should try another.
+    NotHere,
     /// As a new client would be.
     ByPolicy(Refusal),
 }
@@ -77,6 +79,9 @@ impl Returning {
         address: IpAddr,
     ) -> Result<Scope, Rejected> {
         let stages = gateway.stages();
+        if stages.is_missing(hub) {
+            return Err(Rejected::NotHere);
+        }
         let stage = stages.for_hub_client(hub).ok_or(Rejected::ForGood)?;
         stage.clients.check_origin(parts).map_err(Rejected::ByPolicy)?;
         let (id, token) = hubs::recovery_of(&parts.query).ok_or(Rejected::ForGood)?;

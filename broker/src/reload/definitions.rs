@@ -1,6 +1,6 @@
 //! Reloads the API definitions, and the settings that change without a restart.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -45,13 +45,13 @@ impl Definitions {
         self.parts.deployment.config()
     }
 
-    /// Applies all valid files. `accepted_elsewhere` has the API files that other nodes accept.
-    pub(super) fn reload_with(&self, accepted_elsewhere: BTreeSet<String>) -> Outcome {
+    /// Applies all valid files. `owners` has the file of each name at the other nodes, if they were asked.
+    pub(super) fn reload_with(&self, owners: Option<BTreeMap<String, String>>) -> Outcome {
         let mut watched = self.files.lock();
         let before = self.config();
         let check =
             |config: &Config| check_log(&config.log).map_err(|error| error_in(config, "", &error));
-        let (config, files) = before.load_again(accepted_elsewhere, &check);
+        let (config, files) = before.load_again(owners, &check);
         *watched = files;
         let mut config = config.map_err(|errors| refusal(&errors))?;
         if config.log.filter != before.log.filter {
@@ -104,7 +104,7 @@ impl Reload for Definitions {
     }
 
     fn reload(&self) -> Outcome {
-        self.reload_with(BTreeSet::new())
+        self.reload_with(None)
     }
 
     fn report(&self, outcome: Option<&Outcome>, reports: &Reports) {

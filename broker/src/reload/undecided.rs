@@ -1,6 +1,6 @@
-//! Asks the other nodes which of two conflicting API files they accept. A node with a new disk cannot know which came first.
+//! Asks the other nodes which file owns each API and domain name. A node with a new disk cannot tell the owner from a duplicate.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,17 +21,14 @@ pub(crate) async fn follow_other_nodes(
 ) {
     let mut applied = None;
     loop {
-        if definitions.config().verdicts.is_undecided {
-            while operator.not_ready().is_some() {
-                tokio::time::sleep(JOIN_INTERVAL).await;
-            }
-            let nodes = operator.survey().await.nodes.into_iter();
-            let accepted: BTreeSet<_> = nodes.flat_map(|node| node.accepted_api_files).collect();
-            if applied.as_ref() != Some(&accepted) {
-                applied = Some(accepted.clone());
+        let config = definitions.config();
+        if config.verdicts.is_undecided || config.verdicts.is_provisional {
+            let owners = Some(owners_in_cluster(&operator).await);
+            if applied != owners || config.verdicts.is_provisional {
+                applied.clone_from(&owners);
                 let definitions = definitions.clone();
                 // One of the files stays rejected, which the node reports already.
-                let reload = move || drop(definitions.reload_with(accepted));
+                let reload = move || drop(definitions.reload_with(owners));
                 let _ = tokio::task::spawn_blocking(reload).await;
             }
         } else {
@@ -40,4 +37,24 @@ pub(crate) async fn follow_other_nodes(
         asking.cancel();
         tokio::time::sleep(ASK_INTERVAL).await;
     }
+}
+
+/// The owners on which the nodes agree. Waits until this node has joined, and at least the leader answers.
+async fn owners_in_cluster(operator: &Operator) -> BTreeMap<String, String> {
+    let nodes = loop {
+        while operator.not_ready().is_some() {
+            tokio::time::sleep(JOIN_INTERVAL).await;
+        }
+        let cluster = operator.survey().await;
+        if cluster.leader_node_id.is_some() {
+            break cluster.nodes;
+        }
+        tokio::time::sleep(ASK_INTERVAL).await;
+    };
+    let mut owners: BTreeMap<_, _> =
+        nodes.iter().flat_map(|node| node.defining_files.clone()).collect();
+    owners.retain(|name, file| {
+        nodes.iter().filter_map(|node| node.defining_files.get(name)).all(|own| own == file)
+    });
+    owners
 }

@@ -99,7 +99,31 @@ impl Api {
             }
             warnings.extend(self.ambiguous_hub().map(|rule| Fault::new("", rule)));
         }
+        warnings.extend(self.contested_hub());
         warnings
+    }
+
+    /// A warning if a stage has the short name for its `clients`, while another may have had it by default.
+    fn contested_hub(&self) -> Option<Fault> {
+        let (owner, _) = self.hub_stage().filter(|(name, _)| ***name != *HUB_STAGE)?;
+        let (other, _) =
+            self.stages.iter().find(|(name, stage)| *name != owner && stage.clients.is_none())?;
+        let rule = format!(
+            "is not set, so the hub `{}` leads to the stage `{owner}`, and not to this one: set it to confirm or change that",
+            self.id
+        );
+        Some(Fault::new(format!("stages.{other}.clients"), rule))
+    }
+
+    /// A warning if an access key opens a guarded stage that has a hub only by default, and only by its full name.
+    fn unnoticed_hub(&self, name: &str, stage: &StageSettings) -> Option<Fault> {
+        let is_unnoticed = stage.clients.is_none()
+            && stage.authorization != Authorization::None
+            && stage.hub_authorization == HubAuthorization::HubKey
+            && self.hub_stage().is_none_or(|(owner, _)| **owner != *name);
+        let rule = "its hub accepts tokens of an access key, without the authorizer of $connect: \
+                    set `clients: [plain]` if you use no hub, or `clients: [plain, hub]` to keep this";
+        is_unnoticed.then(|| Fault::new(format!("apis.{}.stages.{name}", self.id), rule))
     }
 
     /// The warnings that depend on the access keys of the node's principals.
@@ -111,6 +135,7 @@ impl Api {
                     && principals.hub_keys.iter().any(|key| key.principal == one.name)
             });
             if has_key && stage.accepts(ClientKind::Hub) {
+                warnings.extend(self.unnoticed_hub(name, stage));
                 let place = format!("apis.{}", self.id);
                 warnings.extend(self.ambiguous_hub().map(|rule| Fault::new(place, rule)));
             }

@@ -122,20 +122,25 @@ impl Addresses {
     /// The stages that a backend's call can mean, by the path before `/@connections`.
     ///
     /// Functions build `/{stage}` from an event's host and stage. So that path means each stage of this name, whichever API is
-    /// the default. It also works at a domain name, as `/{api}/{stage}` does, unless it is the key of a mapping.
+    /// the default. At a domain name, mappings come first, and `/{stage}` means only the APIs that are mapped there.
     pub fn for_backend(&self, host: &str, path: &str) -> Vec<Target> {
-        if self.selects_api(host) {
+        let host = &*canonical(host);
+        let mappings = self.mappings_of(host);
+        if mappings.is_some() || host.ends_with(&*self.execute_api) {
             if let Some((target, "" | "/")) = self.resolve(host, path) {
                 return vec![target];
             }
-            if self.mappings_of(&canonical(host)).is_none() {
+            if mappings.is_none() {
                 return Vec::new();
             }
         }
+        let is_of_host = |target: &Target| {
+            mappings.is_none_or(|own| own.values().any(|one| one.api == target.api))
+        };
         let path = path.trim_matches('/');
         match path.split_once('/') {
             Some((api, stage)) => self.target(api, stage).into_iter().collect(),
-            None => self.stages_named(path).collect(),
+            None => self.stages_named(path).filter(is_of_host).collect(),
         }
     }
 
@@ -202,6 +207,10 @@ impl Addresses {
     }
 
     fn owner_of_short_path(&self, name: &str) -> Option<Target> {
+        // While the default API is missing, its clients must not reach another.
+        if self.default_api.as_ref().is_some_and(|api| !self.apis.contains_key(api)) {
+            return None;
+        }
         let mut found = self.stages_named(name);
         let only = found.next().filter(|_| found.next().is_none());
         only.or_else(|| self.target(self.default_api.as_ref()?, name))

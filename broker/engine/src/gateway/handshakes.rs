@@ -88,7 +88,9 @@ impl Handshakes {
         };
         let Some(stage) = stage else {
             WrongAddress::new(&stages, host, path, hub).record_client(is_sse);
-            return Admission::UnknownStage;
+            // The client should try another node.
+            let is_missing = stages.is_missing(hub.unwrap_or(path));
+            return if is_missing { Admission::NotReady } else { Admission::UnknownStage };
         };
         if self.draining.phase() >= Some(Phase::Closing) {
             return Admission::Draining;

@@ -64,7 +64,7 @@ impl Operator {
             node.api_digests
                 .retain(|api, _| shown.contains(&api.as_str()) || scope.covers_stage(api, ""));
             node.outdated_api_ids.retain(|api| node.api_digests.contains_key(api));
-            node.accepted_api_files.clear();
+            node.defining_files.clear();
             if !node.definitions_error.is_empty() {
                 "its log has the reason".clone_into(&mut node.definitions_error);
             }

@@ -70,7 +70,7 @@ impl Deployment {
             definitions_loaded_at_ms: at_ms.cast_signed(),
             definitions_error: error,
             api_digests: config.definitions.api_digests.clone(),
-            accepted_api_files: config.verdicts.accepted_files.clone(),
+            defining_files: config.verdicts.owners.clone(),
             outdated_api_ids: config.verdicts.outdated_apis.clone(),
             certificates: self.certificates.lock().values().cloned().collect(),
             ..NodeStatus::default()

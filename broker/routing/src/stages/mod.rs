@@ -47,6 +47,8 @@ use crate::stages::request_record::StageLog;
 pub struct Stages {
     pub addresses: Arc<Addresses>,
     pub hub_names: HubNames,
+    /// The APIs of which this node has no valid file. Other nodes may serve them.
+    missing_apis: Vec<String>,
     /// Rate limit for all requests to this node.
     account: Option<Limiter>,
     by_api: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Arc<Stage>>>,
@@ -211,6 +213,7 @@ impl Stages {
         }
         Stages {
             addresses: config.addresses.clone(),
+            missing_apis: config.verdicts.missing_apis.clone(),
             hub_names: HubNames::of(&config.apis),
             account: account.clone(),
             by_api,
@@ -264,6 +267,13 @@ impl Stages {
 
     pub fn all(&self) -> impl Iterator<Item = &Arc<Stage>> {
         self.by_api.values().flat_map(BTreeMap::values)
+    }
+
+    /// Whether a hub's name or a path begins with an API of which this node has no valid file.
+    pub fn is_missing(&self, address: &str) -> bool {
+        let api = address.trim_start_matches('/').split(['/', '.']).next().unwrap_or_default();
+        !self.has_api(api)
+            && self.missing_apis.iter().any(|missing| missing.eq_ignore_ascii_case(api))
     }
 
     pub fn has_api(&self, api: &str) -> bool {

@@ -16,7 +16,7 @@ use crate::stages::{Stage, Stages};
 const NAME_BYTES_MAX: usize = 128;
 /// The parts of an address that are compared with names.
 const WORDS_MAX: usize = 4;
-/// The stages under which one request is listed.
+/// The stages under which one request is listed. At this limit, it is also listed without a stage.
 const LIKELY_MAX: usize = 8;
 
 /// A request that has selected no stage.
@@ -51,7 +51,7 @@ impl<'a> WrongAddress<'a> {
         };
         let likely = reached.map_or_else(|| self.likely(|_| true), |stage| vec![stage]);
         // Without an upgrade, it is more likely a crawler than a client.
-        if likely.is_empty() && !is_sse {
+        if matches!(likely.len(), 0 | LIKELY_MAX) && !is_sse {
             let form = self.hub.map_or("/{api}/{stage}", |_| "/client/hubs/{api}.{stage}");
             self.record_stranger(&format!("{cause}. Use {form}"));
         }
@@ -73,6 +73,9 @@ impl<'a> WrongAddress<'a> {
     }
 
     pub fn cause(&self) -> &'static str {
+        if self.stages.is_missing(self.hub.unwrap_or(self.path)) {
+            return "this node rejects the API's file, and has no earlier version";
+        }
         match self.hub {
             Some(hub) if self.stages.has_api(hub) => {
                 "the API has several stages, so the hub's name needs one"
@@ -100,8 +103,12 @@ impl<'a> WrongAddress<'a> {
         let mut best = 1;
         let mut likely = Vec::new();
         for stage in self.stages.all().filter(|stage| is_permitted(stage)) {
-            // Many APIs share the names of their stages, so these count less.
-            let own = 2 * score(&stage.identity.api_id) + score(&stage.identity.name);
+            let of_api = score(&stage.identity.api_id);
+            // Many APIs share the names of their stages, so such a name alone counts only as a short path.
+            if of_api == 0 && !words.iter().all(|word| *word == words[0] || word.starts_with('@')) {
+                continue;
+            }
+            let own = 2 * of_api + score(&stage.identity.name);
             if own > best {
                 best = own;
                 likely.clear();

@@ -190,11 +190,39 @@ impl io::Write for &LineSender {
     }
 }
 
+/// Waits while a stream is full, even if the parent process has made it non-blocking.
+struct Blocking<W>(W);
+
+impl<W> Blocking<W> {
+    const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+    fn retry<T>(&mut self, attempt: impl Fn(&mut W) -> io::Result<T>) -> io::Result<T> {
+        loop {
+            match attempt(&mut self.0) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    std::thread::sleep(Self::RETRY_INTERVAL)
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+impl<W: io::Write> io::Write for Blocking<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.retry(|stream| stream.write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.retry(W::flush)
+    }
+}
+
 impl Sink for StandardOutput {
     const BATCH_BYTES_MAX: usize = ATOMIC_WRITE_BYTES;
 
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
-        let mut stdout = io::stdout().lock();
+        let mut stdout = Blocking(io::stdout().lock());
         let written = stdout.write_all(lines).and_then(|()| stdout.flush());
         if let (Err(error), false) = (&written, self.is_failing) {
             warn!(%error, "cannot write to standard output");
@@ -208,12 +236,28 @@ impl Sink for StandardError {
     const BATCH_BYTES_MAX: usize = ATOMIC_WRITE_BYTES;
 
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
-        io::stderr().write_all(lines)
+        Blocking(io::stderr()).write_all(lines)
     }
 
     fn on_caught_up(&mut self) {
         if let Some(streams) = Streams::get() {
             streams.log_dropped();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    #[test]
+    fn a_full_stream_that_does_not_block_loses_nothing() {
+        let (writer, mut reader) = UnixStream::pair().unwrap();
+        writer.set_nonblocking(true).unwrap();
+        let writing = std::thread::spawn(|| Blocking(writer).write_all(&vec![0; 4 << 20]));
+        assert_eq!(io::copy(&mut reader, &mut io::sink()).unwrap(), 4 << 20);
+        writing.join().unwrap().unwrap();
     }
 }

@@ -181,6 +181,11 @@ impl WaitArguments {
             print::failure(&format!("{}: there is no API to wait for", file.display()), None);
             return Err(Exit::Usage);
         }
+        if checked.has_domain_names {
+            print::warning(
+                "--api-file does not wait for `domain_names`: use --definitions for that",
+            );
+        }
         Ok(Goal::Apis(checked.api_digests))
     }
 

@@ -64,10 +64,12 @@ async fn the_default_api_owns_the_short_path_of_clients_but_not_that_of_backends
     let teams =
         Teams::start(1, "", &[("a.yaml", &prod("shop", "sale")), ("b.yaml", &prod("chat", "hi"))])
             .await;
-    assert_eq!(teams.ask(0, "/prod").await, "403");
+    for address in ["/prod", "/payroll/prod"] {
+        assert_eq!(teams.ask(0, address).await, "403");
+    }
     let failures = teams.run("chat", "failures").await.stdout;
     assert!(failures.contains("none is the `default_api`. Use /chat/prod"), "{failures}");
-    assert!(!failures.contains("shop"), "{failures}");
+    assert!(!failures.contains("shop") && !failures.contains("payroll"), "{failures}");
 
     teams.edit_main("api_files:", "default_api: chta\napi_files:");
     assert!(check(&teams.cluster.config_path(0)).stderr.contains("there is no API `chta`"));
@@ -101,6 +103,7 @@ async fn backends_keep_their_paths_at_a_domain_name() {
         ("chat.test", "/chat/prod", 200),
         ("shop.test", "/chat/prod", 200),
         ("shop.test", "", 410),
+        ("shop.test", "/prod", 403),
         ("shop.test", "/shop/prod", 403),
     ] {
         for listener in ["edge", "api"] {
@@ -144,4 +147,15 @@ async fn a_post_to_a_wrong_path_is_explained_counted_and_listed() {
     }
     let series = r#"posthorn_api_calls_rejected_total{api="chat",stage="prod",cause="address"}"#;
     teams.cluster.await_metric(0, series, 8.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_check_warns_of_hubs_that_a_stage_has_or_loses_by_default() {
+    let chat = api("chat", "hi", "prod: {}, dev: { clients: [hub] }");
+    let chat = chat.replace("routes:", "routes:\n      $connect: { authorization_type: AWS_IAM }");
+    let teams = Teams::start(1, "", &[("chat.yaml", &chat)]).await;
+    let warnings = check(&teams.cluster.config_path(0)).stderr;
+    for warning in ["leads to the stage `dev`", "stages.prod: its hub accepts tokens"] {
+        assert!(warnings.contains(warning), "{warnings}");
+    }
 }

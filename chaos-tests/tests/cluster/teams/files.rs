@@ -3,6 +3,9 @@
 use std::fs;
 use std::path::Path;
 
+use nix::sys::signal::Signal;
+use posthorn_chaos::client::Client;
+use posthorn_chaos::hub_client::{RELIABLE, return_path};
 use posthorn_chaos::management::Management;
 use posthorn_core::auth::hash::Sha256;
 use tempfile::TempDir;
@@ -91,6 +94,47 @@ async fn an_api_can_move_to_another_file() {
     teams.reload().await;
     assert_eq!(teams.ask(0, "/chat/prod").await, "new");
     assert_eq!(teams.error().await, "");
+
+    teams.cluster.node(0).signal(Signal::SIGSTOP);
+    fs::rename(teams.path("a.yaml"), teams.path("c.yaml")).unwrap();
+    teams.write("c.yaml", &(prod("chat", "typo") + "["));
+    teams.cluster.node(0).signal(Signal::SIGCONT);
+    teams.reload().await;
+    assert_eq!(
+        teams.ask(0, "/chat/prod").await,
+        "new",
+        "a renamed file keeps its previous version"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_other_file_gets_the_addresses_of_one_that_is_left_out() {
+    let chat = prod("chat", "hi") + "    models: { order: { schema_file: order.json } }\n";
+    let files = [("order.json", "{}"), ("m.yaml", &chat), ("z.yaml", &prod("shop", "sale"))];
+    let mut teams = Teams::start(2, "default_api: chat\n", &files).await;
+    teams.write("a.yaml", &prod("chat", "stolen"));
+    for has_new_disk in [false, true] {
+        teams.remove("order.json");
+        if has_new_disk {
+            teams.replace_disk(1).await;
+        } else {
+            teams.cluster.stop(1).await;
+            teams.cluster.bring_up([1]).await;
+        }
+        for (address, answer) in [("/chat/prod", "503"), ("/prod", "403"), ("/shop/prod", "sale")] {
+            assert_eq!(teams.ask(1, address).await, answer, "{address}");
+        }
+        let url = format!(
+            "ws://{}{}",
+            teams.cluster.node(1).at("edge"),
+            return_path("chat.prod", "id", "token")
+        );
+        let resumed = Client::handshake(&url, &[("sec-websocket-protocol", RELIABLE)]).await;
+        assert_eq!(resumed.err().unwrap().status, 503, "the client must try another node");
+        teams.write("order.json", "{}");
+        teams.reload().await;
+        assert_eq!(teams.ask(1, "/prod").await, "hi");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
