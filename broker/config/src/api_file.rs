@@ -53,9 +53,9 @@ impl ApiFile {
         path: &Path,
         instead: Texts,
         size: NodeSize,
+        findings: Findings,
     ) -> Result<ApiFile, ConfigErrors> {
         let (read, notes) = source::noting_files(instead, || {
-            let findings = Findings::default();
             let written = source::read(path, &[], &|error| findings.error(error));
             let file = written.map(|written| {
                 let whole = findings.at(path, "");

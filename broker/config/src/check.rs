@@ -24,10 +24,11 @@ pub struct CheckedApis {
 }
 
 /// Checks a file or a folder as if it were the only entry of `api_files`. A node's configuration in the folder is skipped.
+/// Keys that cannot be read are only warnings, because a team does not have those of the others.
 pub fn check_apis(path: &Path) -> Result<CheckedApis, ConfigErrors> {
     let failure = |rule: String| ConfigErrors(vec![ConfigError::rule(path, "", rule)]);
     let Some(listed) = source::files_in(path) else {
-        return check(vec![path.to_owned()], &Texts::default());
+        return check(vec![path.to_owned()], &Texts::default(), Findings::without_keys());
     };
     let files = listed.map_err(|error| failure(error.to_string()))?;
     let is_of_node = |file: &PathBuf| sections_of(file).iter().any(|name| name == "fabric");
@@ -35,23 +36,29 @@ pub fn check_apis(path: &Path) -> Result<CheckedApis, ConfigErrors> {
     if files.is_empty() {
         return Err(failure("the folder has no API files that end in .yaml or .yml".to_owned()));
     }
-    let mut checked = check(files, &Texts::default())?;
+    let mut checked = check(files, &Texts::default(), Findings::without_keys())?;
     let rule = "is a node's configuration, and was skipped: check it by its own name";
     checked.warnings.extend(skipped.iter().map(|file| ConfigError::rule(file, "", rule.into())));
     Ok(checked)
 }
 
-/// Like [`check_apis`], but returns only the warnings, or None if the file is a node's configuration.
+/// Like [`check_apis`], but returns only the warnings, or None if the file is a node's configuration. A single file needs its keys.
 pub fn check_api_file(path: &Path) -> Option<Result<Vec<ConfigError>, ConfigErrors>> {
     let sections = sections_of(path);
     let is_definition = |name: &String| matches!(&**name, "apis" | "domain_names");
     let has_only_apis = !sections.is_empty() && sections.iter().all(is_definition);
-    (has_only_apis || path.is_dir()).then(|| check_apis(path).map(|checked| checked.warnings))
+    let checked = if has_only_apis {
+        check(vec![path.to_owned()], &Texts::default(), Findings::default())
+    } else {
+        path.is_dir().then(|| check_apis(path))?
+    };
+    Some(checked.map(|checked| checked.warnings))
 }
 
 /// Checks a text that will be written to an API definition file.
 pub fn check_definitions(path: &Path, text: &str) -> Result<Vec<ConfigError>, ConfigErrors> {
-    check(vec![path.to_owned()], &Texts::of(path, text)).map(|checked| checked.warnings)
+    check(vec![path.to_owned()], &Texts::of(path, text), Findings::default())
+        .map(|checked| checked.warnings)
 }
 
 /// The top-level keys of a YAML file. Empty if it cannot be read.
@@ -61,8 +68,11 @@ pub fn sections_of(path: &Path) -> Vec<String> {
     sections.unwrap_or_default().into_keys().collect()
 }
 
-fn check(files: Vec<PathBuf>, instead: &Texts) -> Result<CheckedApis, ConfigErrors> {
-    let findings = Findings::default();
+fn check(
+    files: Vec<PathBuf>,
+    instead: &Texts,
+    findings: Findings,
+) -> Result<CheckedApis, ConfigErrors> {
     let previous = Previous::default();
     let mut selection = Selection::new(&previous, NodeSize::default(), &findings);
     files.into_iter().for_each(|file| selection.add(file, instead.clone()));

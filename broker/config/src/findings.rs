@@ -16,6 +16,8 @@ pub struct ConfigErrors(pub Vec<ConfigError>);
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
+    /// Whether a key file that cannot be read is only a warning.
+    lacks_keys: bool,
     errors: RefCell<Vec<ConfigError>>,
     /// Errors that leave the rest of the configuration usable, such as those of a rejected API file.
     tolerated: RefCell<Vec<ConfigError>>,
@@ -63,6 +65,16 @@ impl ConfigErrors {
 }
 
 impl Findings {
+    /// For a check by someone who does not have all keys. Its result must not be served.
+    pub(super) fn without_keys() -> Findings {
+        Findings { lacks_keys: true, ..Findings::default() }
+    }
+
+    /// Empty findings with the same rules.
+    pub(super) fn alike(&self) -> Findings {
+        Findings { lacks_keys: self.lacks_keys, ..Findings::default() }
+    }
+
     /// `key` is empty for the whole file.
     pub(super) fn at<'a>(&'a self, file: &'a Path, key: &'a str) -> Scope<'a> {
         Scope { findings: self, file, key }
@@ -70,7 +82,12 @@ impl Findings {
 
     /// The stages of an API share most of it, so the same error can occur repeatedly. It is reported once.
     pub(super) fn error(&self, error: ConfigError) {
-        add(&mut self.errors.borrow_mut(), error);
+        let list = if self.lacks_keys && is_unreadable_key(&error) {
+            &self.warnings
+        } else {
+            &self.errors
+        };
+        add(&mut list.borrow_mut(), error);
     }
 
     pub(super) fn tolerate(&self, error: ConfigError) {
@@ -116,6 +133,12 @@ impl Scope<'_> {
         let warning = ConfigError::below(self.file, self.key, fault);
         add(&mut self.findings.warnings.borrow_mut(), warning);
     }
+}
+
+fn is_unreadable_key(error: &ConfigError) -> bool {
+    let setting = error.key.rsplit('.').next().unwrap_or_default();
+    let of_keys = ["secret_file", "signing_secret_files", "jwks_file", "public_key_file"];
+    of_keys.iter().any(|name| setting.starts_with(name)) && error.rule.contains("(os error ")
 }
 
 fn add(findings: &mut Vec<ConfigError>, finding: ConfigError) {

@@ -258,6 +258,18 @@ impl Config {
         Config::load_noting_files(path).0
     }
 
+    /// Like [`Config::load`], but leaves out invalid API files, and turns their errors into warnings.
+    pub fn load_valid_files(path: &Path) -> Result<Config, ConfigErrors> {
+        let mut config = Loader::new(path).load(&|_| Ok(())).0?;
+        if let Some(errors) = config.fallback_cause.as_deref() {
+            if errors.0.iter().any(|error| error.file == path) {
+                return Err(errors.clone());
+            }
+            config.warnings.extend_from_slice(&errors.0);
+        }
+        Ok(config)
+    }
+
     /// Also returns every file that was read or looked for, even if the configuration is invalid.
     pub fn load_noting_files(path: &Path) -> Loaded {
         Loader::new(path).load_strictly()

@@ -87,7 +87,7 @@ impl<'a> Selection<'a> {
 
     /// `instead` replaces the contents of files.
     pub(super) fn add(&mut self, path: PathBuf, instead: Texts) {
-        let read = ApiFile::read(&path, instead, self.size);
+        let read = ApiFile::read(&path, instead, self.size, self.findings.alike());
         let index = self.slots.len();
         self.slots.push(Slot { path, ..Slot::default() });
         match read {
@@ -205,7 +205,9 @@ impl<'a> Selection<'a> {
         } else {
             errors.into_iter().for_each(|error| self.findings.tolerate(error));
             if !slot.is_rejected {
-                let read = |instead| ApiFile::read(&slot.path, instead, self.size).ok();
+                let read = |instead| {
+                    ApiFile::read(&slot.path, instead, self.size, self.findings.alike()).ok()
+                };
                 slot.served = self.previous.restore(&slot.path, read);
                 slot.is_dormant = slot.served.is_none();
             }

@@ -13,11 +13,14 @@ use serde_json::{Value, json};
 use crate::cli::{Exit, print};
 use crate::node::Node;
 
+/// It is no flag, because the Helm chart also sets it for images of earlier releases.
+const SKIP_INVALID: &str = "POSTHORN_SKIP_INVALID_API_FILES";
+
 /// The result of checking a valid file.
 #[derive(Default)]
 struct Checked {
     warnings: Vec<ConfigError>,
-    /// None for a file that has only APIs, because the digest covers all files of a node.
+    /// None unless all files of a node were read, because the digest covers all.
     digest: Option<String>,
     cell: Option<Arc<CellSettings>>,
 }
@@ -85,7 +88,8 @@ fn of_another_kind(path: &Path) -> Option<ConfigErrors> {
 }
 
 fn check_node(path: &Path) -> Result<Checked, ConfigErrors> {
-    let config = Config::load(path)?;
+    let is_tolerant = std::env::var_os(SKIP_INVALID).is_some_and(|value| value == "true");
+    let config = if is_tolerant { Config::load_valid_files(path)? } else { Config::load(path)? };
     let finding = |key: &str, rule| ConfigError {
         file: path.to_owned(),
         place: None,
@@ -97,7 +101,7 @@ fn check_node(path: &Path) -> Result<Checked, ConfigErrors> {
     let checked = checked.map_err(|error| ConfigErrors(vec![finding("", error.to_string())]))?;
     let of_certificates = checked.into_iter().map(|warning| finding(warning.section, warning.rule));
     Ok(Checked {
-        digest: Some(config.definitions.digest.clone()),
+        digest: config.fallback_cause.is_none().then(|| config.definitions.digest.clone()),
         cell: config.cell,
         warnings: config.warnings.into_iter().chain(of_certificates).collect(),
     })

@@ -87,6 +87,8 @@ enum Command {
         protocol_versions: Option<ProtocolVersions>,
     },
     /// Validate a configuration, and print all errors and warnings, the digest of a node's definitions, and its cells.
+    ///
+    /// With `POSTHORN_SKIP_INVALID_API_FILES=true`, errors in a node's `api_files` are only warnings.
     Check {
         /// A node's configuration file, an API definition file, or a folder of API definition files, in YAML.
         #[arg(value_name = "FILE")]
@@ -204,7 +206,8 @@ struct ImportArguments {
     files: Vec<PathBuf>,
     /// The value of a reference in the file: a parameter, such as Stage=prod, or a value that only
     /// the deployed stack has, such as AWS::Region=eu-west-1. FILE:NAME=VALUE applies to one
-    /// of several files. Can be repeated.
+    /// of several files. For the nested stack ID, ID/NAME=VALUE applies only to it, and ID.Template=FILE
+    /// chooses its template. Can be repeated.
     #[arg(long = "parameter", value_name = "NAME=VALUE", value_parser = import::parameter)]
     parameters: Vec<(String, String)>,
     /// The output of `aws cloudformation describe-stack-resources`, with the names of deployed

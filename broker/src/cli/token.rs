@@ -36,8 +36,11 @@ pub(super) struct TokenArguments {
 }
 
 pub(super) fn token(arguments: &TokenArguments) -> Exit {
-    let signed = match Config::load(&arguments.config) {
-        Ok(config) => sign(&config, arguments),
+    let signed = match Config::load_valid_files(&arguments.config) {
+        Ok(config) => {
+            config.fallback_cause.iter().for_each(|errors| print::warning(&errors.to_string()));
+            sign(&config, arguments)
+        }
         Err(errors) => {
             print::config_errors(&errors);
             return Exit::Usage;
@@ -56,9 +59,15 @@ pub(super) fn token(arguments: &TokenArguments) -> Exit {
 }
 
 fn sign(config: &Config, arguments: &TokenArguments) -> Result<String, String> {
-    let hub = match (&arguments.hub, &*config.apis) {
+    // The Helm chart adds an API for its test.
+    let apis: Vec<_> = config
+        .apis
+        .iter()
+        .filter(|api| config.apis.len() == 1 || *api.id != *"helm-test")
+        .collect();
+    let hub = match (&arguments.hub, &*apis) {
         (Some(hub), _) => &**hub,
-        (None, [only]) => &*only.id,
+        (None, [only]) if config.fallback_cause.is_none() => &*only.id,
         (None, _) => return Err("name one of its APIs with --hub".to_owned()),
     };
     let names = HubNames::of(&config.apis);

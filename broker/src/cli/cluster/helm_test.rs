@@ -102,7 +102,8 @@ pub(super) async fn helm_test(arguments: &HelmTestArguments) -> Exit {
 
 impl Test<'_> {
     fn new(arguments: &HelmTestArguments) -> Result<Test<'_>, Failure> {
-        let config = Config::load(&arguments.config).map_err(|errors| errors.to_string())?;
+        let config =
+            Config::load_valid_files(&arguments.config).map_err(|errors| errors.to_string())?;
         let key = config.principals.hub_keys.iter().find(|key| &*key.principal == NAME);
         let key = key.and_then(|key| AccessKey::new(&key.secret).ok());
         let key =

@@ -2,16 +2,18 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::hub_client::{RELIABLE, return_path};
 use posthorn_chaos::management::Management;
+use posthorn_chaos::process::binary;
 use posthorn_core::auth::hash::Sha256;
 use tempfile::TempDir;
 
 use super::{Teams, domain, prod};
-use crate::commands::check;
+use crate::commands::{Ended, check};
 
 const PLAN: &str = "usage_plans: { gold: { api_stages: [{ api_id: shop, stage: prod }] } }\n";
 
@@ -219,5 +221,29 @@ fn a_check_recognizes_helm_values_and_a_team_that_adds_a_principal() {
         fs::write(file, text).unwrap();
         let checked = check(file);
         assert!(checked.code == 2 && checked.stderr.contains(error), "{checked:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_work_without_the_keys_or_a_valid_file_of_another_team() {
+    let teams = Teams::start(1, "", &[("chat.yaml", &prod("chat", "hi"))]).await;
+    let login = "    authorizers: { a: { jwt_configuration: { secret_file: absent, optional_claims: [iss, aud] } } }\n";
+    let shop =
+        prod("shop", "sale").replace("routes:", "routes:\n      $connect: { authorizer_id: a }");
+    teams.write("shop.yaml", &(shop + login));
+    let config = teams.cluster.config_path(0);
+    assert_eq!(check(&config).code, 2);
+    assert_eq!(check(teams.path("shop.yaml").as_ref()).code, 2);
+    let with_config = |words: &str| {
+        let mut command = Command::new(binary());
+        command.args(words.split(' ')).arg(&config).env("POSTHORN_SKIP_INVALID_API_FILES", "true");
+        Ended::from(command.output().unwrap())
+    };
+    for ended in [
+        check(teams.path("").as_ref()),
+        with_config("check"),
+        with_config("token --hub chat.prod --config"),
+    ] {
+        assert!(ended.code == 0 && ended.stderr.contains("teams/absent"), "{ended:?}");
     }
 }

@@ -37,6 +37,9 @@ containers:
       # This pod's name does not end in a number, from which `id: hostname` could take the ID.
       - name: POSTHORN_NODE__ID
         value: "0"
+      # A mistake in one team's ConfigMap must not prevent an upgrade, such as one that removes a token.
+      - name: POSTHORN_SKIP_INVALID_API_FILES
+        value: "true"
       {{- with $values.extraEnv }}
       {{- toYaml . | nindent 6 }}
       {{- end }}
