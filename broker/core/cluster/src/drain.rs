@@ -107,8 +107,8 @@ struct Closing {
     until: Instant,
     /// The same while something is moving.
     until_moved: Instant,
-    /// The fewest connections so far.
-    fewest: usize,
+    /// The number of connections at the last look.
+    connections: usize,
     /// The last time at which the other nodes had room.
     room_at: Instant,
     /// Set while slots wait for room: when they stop doing that.
@@ -202,15 +202,16 @@ impl Closing {
             due_at,
             until,
             until_moved,
-            fewest: clients as usize,
+            connections: clients as usize,
             room_at: now,
             held_until: None,
         }
     }
 
     fn note_progress(&mut self, now: Instant, connections: usize, straggling_max: Duration) {
-        if connections < self.fewest {
-            self.fewest = connections;
+        // As a standby, this node may also get connections. They need their own time to move on.
+        if connections != self.connections {
+            self.connections = connections;
             self.until = self.until.max(now + straggling_max);
         }
     }
@@ -267,6 +268,21 @@ mod tests {
             drain.handle_timeout(now, left(connections, unsettled), 0);
             assert_eq!(drain.phase(), phase);
         }
+    }
+
+    #[test]
+    fn connections_that_are_taken_over_late_get_time_to_move_on() {
+        let mut drain = Drain::begin(Instant::now(), PACE);
+        let mut now = Instant::now() + PACE.grace;
+        step(&mut drain, now, Left { moving: 1, ..left(0, 0) });
+        step(&mut drain, now + Duration::from_millis(100), Left { moving: 1, ..left(0, 0) });
+        now += PACE.window;
+        for connections in [90, 60, 30] {
+            now += PACE.straggling_max - Duration::from_secs(1);
+            step(&mut drain, now, Left { moving: 1, ..left(connections, 0) });
+            assert_eq!(drain.phase(), Phase::Closing, "{connections}");
+        }
+        assert_eq!(step(&mut drain, now, left(0, 0)), [Action::Leave]);
     }
 
     #[test]
@@ -367,11 +383,11 @@ mod tests {
         let until = drain.poll_timeout().unwrap();
         assert_eq!(until, asked + PACE.straggling_max);
         assert_eq!(drain.ends_by(), until + PACE.settling_max);
-        assert_eq!(step(&mut drain, until, left(1, 2)), []);
+        assert_eq!(step(&mut drain, until, left(2, 2)), []);
         assert_eq!(drain.phase(), Phase::Settling);
         let until = drain.poll_timeout().unwrap();
-        assert_eq!(step(&mut drain, until - Duration::from_millis(1), left(1, 2)), []);
-        assert_eq!(step(&mut drain, until, left(1, 2)), [Action::Leave]);
+        assert_eq!(step(&mut drain, until - Duration::from_millis(1), left(2, 2)), []);
+        assert_eq!(step(&mut drain, until, left(2, 2)), [Action::Leave]);
     }
 
     #[test]
