@@ -37,6 +37,10 @@ pub(super) fn resources(templates: &[&Document], notes: &mut Notes) -> Vec<Resou
         let (off, on): (Vec<_>, Vec<_>) = uses.partition(Functions::is_turned_off);
         if on.is_empty() {
             note_unused(&off, template, notes);
+        } else {
+            let unused =
+                off.iter().flat_map(|stack| resources_of(*stack, template, &mut Notes::default()));
+            notes.omitted.extend(unused.filter_map(|one| OmittedConnect::turned_off(&one)));
         }
         for stack in on {
             resources.extend(resources_of(stack, template, notes));
@@ -151,6 +155,10 @@ fn resources_of(functions: Functions<'_>, template: &Document, notes: &mut Notes
                     notes.errors.push(Note::new(address, "", why));
                 }
                 resources.push(resource(address, key, kind, &properties));
+            }
+            Ok(false) if written["Properties"]["RouteKey"] == "$connect" => {
+                let route = resource(address, key, kind, &written["Properties"]);
+                notes.omitted.extend(OmittedConnect::turned_off(&route));
             }
             Ok(false) => (),
             Err(why) => notes.errors.push(Note::new(address, "condition", why)),

@@ -77,17 +77,30 @@ pub(super) fn instances<'a>(templates: &[&'a Document], notes: &mut Notes) -> Ve
 
 fn links<'a>(templates: &[&'a Document], notes: &mut Notes) -> Vec<Link<'a>> {
     let mut links = Vec::new();
+    let mut unread = Vec::new();
     for (parent, template) in templates.iter().enumerate() {
         let resources = template.content["Resources"].as_object().into_iter().flatten();
         for (id, written) in resources.filter(|(_, written)| is_nested_stack(written)) {
             match template_of(templates, parent, id) {
-                Ok(child) => links.extend(child.map(|child| Link { parent, id, written, child })),
+                Ok(Some(child)) => links.push(Link { parent, id, written, child }),
+                Ok(None) => unread.push((parent, id, &written["Properties"]["Parameters"])),
                 Err(note) => notes.errors.push(note),
             }
         }
     }
     for (child, template) in templates.iter().enumerate() {
         let uses: Vec<_> = links.iter().filter(|link| link.child == child).copied().collect();
+        for (_, id, passed) in
+            unread.iter().filter(|(parent, ..)| uses.is_empty() && *parent != child)
+        {
+            if let Some(name) = guard_with_wrong_default(template, passed) {
+                let text = format!(
+                    "decides who may connect, and the nested stack {id} may replace its default: add \
+                     --parameter '{id}.Template=FILE', or --parameter '{name}=VALUE'"
+                );
+                notes.errors.push(Note::new(&template.address(name), "", text));
+            }
+        }
         if let Some(name) = given_for_one_use(templates, &uses) {
             let text = format!(
                 "differs between the nested stacks, but has one given value, so the file is read as one separate \
@@ -99,6 +112,27 @@ fn links<'a>(templates: &[&'a Document], notes: &mut Notes) -> Vec<Link<'a>> {
         }
     }
     links
+}
+
+/// A parameter for a route's authorization that would get its default, although a stack that fits the template passes
+/// another value.
+fn guard_with_wrong_default<'a>(template: &Document, passed: &'a Value) -> Option<&'a String> {
+    let resources = template.content["Resources"].as_object()?;
+    let guards = resources.values().flat_map(|one| {
+        ["AuthorizationType", "ApiKeyRequired"].map(|name| &one["Properties"][name])
+    });
+    let mut guards: String = guards.map(Value::to_string).collect();
+    if guards.contains("Fn::If") {
+        guards += &template.content["Conditions"].to_string();
+    }
+    let is_wrong = |(name, value): &(&String, &Value)| {
+        let default = template.content["Parameters"][name].get("Default");
+        default.is_some_and(|default| default != *value)
+            && !template.given.contains_key(*name)
+            && guards.contains(&format!("\"{name}\""))
+    };
+    let passed = passed.as_object().filter(|_| accepts(template, passed))?;
+    passed.iter().find(is_wrong).map(|(name, _)| name)
 }
 
 /// Tries the user's choice, the name of the deployed stack, a relative path, and the end of a URL.
@@ -195,8 +229,9 @@ fn path_of(template: &Document) -> PathBuf {
     normalized(Path::new(template.name.as_deref().unwrap_or_default()))
 }
 
-/// Resolves `.` and `..` without the file system.
+/// Makes a path absolute, and resolves `.` and `..` without the file system.
 fn normalized(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let mut normal = PathBuf::new();
     for step in path.components().filter(|step| *step != Component::CurDir) {
         if step == Component::ParentDir && normal.file_name().is_some() {

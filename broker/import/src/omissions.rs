@@ -14,6 +14,12 @@ pub(super) struct OmittedConnect {
 }
 
 impl OmittedConnect {
+    /// Only a warning, because AWS omits the route, too, if it gets the same parameters.
+    pub(super) fn turned_off(route: &Resource) -> Option<OmittedConnect> {
+        let omitted = OmittedConnect::of(route, "its condition is false. Check the parameters")?;
+        Some(OmittedConnect { is_needed: false, ..omitted })
+    }
+
     /// None for all other resources. Unknown values count as the worst case.
     pub(super) fn of(route: &Resource, why: &str) -> Option<OmittedConnect> {
         let key = route.properties.get("route_key").filter(|_| route.kind == Kind::Route)?;

@@ -94,6 +94,36 @@ async fn outputs_lead_through_applications_of_sam_to_a_route_that_rejects_strang
 }
 
 #[test]
+fn the_default_of_a_parameter_does_not_remove_the_login_in_silence() {
+    let conditional = two_stacks().replace("  Door:\n", "  Door:\n    Condition: IsLive\n");
+    let imported = import(&[("main.yaml", &conditional), ("parts/route.yaml", ROUTE)], "");
+    assert!(imported.notes.contains(LOST), "{imported:?}");
+
+    let door = stack("Door", "'https://example.com/3f9a.json'", "Owner: !Ref Shop, Login: AWS_IAM");
+    let files = [
+        ("main.yaml", &*format!("{API}{door}")),
+        ("route.yaml", &ROUTE.replace("AWS_IAM", "NONE")),
+    ];
+    import(&files, "--parameter Owner=Shop").assert_fails("decides who may connect");
+    assert_eq!(
+        import(&files, "--parameter Door.Template=route.yaml").routes(),
+        ["$connect AWS_IAM door"]
+    );
+}
+
+#[test]
+fn a_relative_and_an_absolute_path_find_each_other() {
+    let folder = TempDir::new().unwrap();
+    let name = folder.path().file_name().unwrap().display();
+    let route = format!("{}/route.yaml", folder.path().canonicalize().unwrap().display());
+    let main = format!("{API}{}", stack("Door", &format!("../{name}/route.yaml"), OWNER));
+    assert_eq!(
+        import(&[("main.yaml", &main), (&route, ROUTE)], "").routes(),
+        ["$connect AWS_IAM door"]
+    );
+}
+
+#[test]
 fn an_uploaded_template_is_found() {
     let hashed = stack("Door", "'https://example.com/3f9a.json'", OWNER);
     let deployed = "--parameter Door=arn:aws:cloudformation:eu-west-1:1:stack/shop-Door-7/1 \
