@@ -281,10 +281,7 @@ impl Node {
         }
         serving.cancel();
         finish(&calls, "API calls").await;
-        if !gateway.draining().ends_cluster() {
-            leave(&consensus, &fabric, failed.as_ref()).await;
-        }
-        consensus.shut_down().await;
+        stop_consensus(&gateway, &consensus, &fabric, failed.as_ref()).await;
         all.cancel();
         finish(&background, "background tasks").await;
         fabric.close().await;
@@ -345,6 +342,18 @@ async fn start_control_plane(
         | StartError::Opening(_) => NodeError::Store(error.to_string().into()),
     })?;
     Ok((control_plane, fabric, started))
+}
+
+async fn stop_consensus(
+    gateway: &Gateway,
+    consensus: &Consensus,
+    fabric: &Fabric,
+    failed: Option<&Failure>,
+) {
+    if !gateway.draining().ends_cluster() {
+        leave(consensus, fabric, failed).await;
+    }
+    consensus.shut_down().await;
 }
 
 fn operator(

@@ -35,7 +35,7 @@ pub(super) async fn serve(path: &Path, versions: ProtocolVersions, end_with_stdi
     if let Some(error) = &config.fallback_cause {
         error!(%error, "the configuration is invalid: starting with the previous definitions");
     }
-    match run(config, versions, end_with_stdin).await {
+    match Box::pin(run(config, versions, end_with_stdin)).await {
         Ok(()) => Exit::Success,
         Err(error) => {
             print::failure(&error.to_string(), None);

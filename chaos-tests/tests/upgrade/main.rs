@@ -1,8 +1,6 @@
 //! Upgrades from the real binary and the client libraries of the last release, and from the data of all. Needs the history
 //! of the repository, and the programs that `.ci/test` installs.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 mod data;
 mod libraries;
 mod rolling;

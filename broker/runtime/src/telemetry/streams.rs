@@ -200,7 +200,7 @@ impl<W> Blocking<W> {
         loop {
             match attempt(&mut self.0) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    std::thread::sleep(Self::RETRY_INTERVAL)
+                    std::thread::sleep(Self::RETRY_INTERVAL);
                 }
                 result => return result,
             }

@@ -34,7 +34,7 @@ values:
 also:
   dev: [ip, base_port]
   token: [config]
-  cluster wait: [timeout_s]
+  cluster wait: [definitions, timeout_s]
   bans block: [user]
   bans lift: [user]
   publish: [message]
