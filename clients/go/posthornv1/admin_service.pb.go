@@ -992,8 +992,8 @@ type NodeStatus struct {
 	CellId *uint32 `protobuf:"varint,33,opt,name=cell_id,json=cellId,proto3,oneof" json:"cell_id,omitempty"`
 	// One for each of `cell.others`, ordered by number.
 	CellLinks []*CellLink `protobuf:"bytes,34,rep,name=cell_links,json=cellLinks,proto3" json:"cell_links,omitempty"`
-	// The files of its `api_files` that it serves as they are now. Empty unless the caller may inspect all APIs.
-	AcceptedApiFiles []string `protobuf:"bytes,35,rep,name=accepted_api_files,json=acceptedApiFiles,proto3" json:"accepted_api_files,omitempty"`
+	// The file that owns each API and domain name, by a key such as `apis.chat`. Empty unless the caller may inspect all APIs.
+	DefiningFiles map[string]string `protobuf:"bytes,35,rep,name=defining_files,json=definingFiles,proto3" json:"defining_files,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The APIs that it serves from an earlier version of their file, because it rejects the current one.
 	OutdatedApiIds []string `protobuf:"bytes,36,rep,name=outdated_api_ids,json=outdatedApiIds,proto3" json:"outdated_api_ids,omitempty"`
 	unknownFields  protoimpl.UnknownFields
@@ -1268,9 +1268,9 @@ func (x *NodeStatus) GetCellLinks() []*CellLink {
 	return nil
 }
 
-func (x *NodeStatus) GetAcceptedApiFiles() []string {
+func (x *NodeStatus) GetDefiningFiles() map[string]string {
 	if x != nil {
-		return x.AcceptedApiFiles
+		return x.DefiningFiles
 	}
 	return nil
 }
@@ -3456,7 +3456,7 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\vincarnation\x18\x02 \x01(\rR\vincarnation\x12,\n" +
 	"\x05state\x18\x03 \x01(\x0e2\x16.posthorn.v1.NodeStateR\x05state\x12 \n" +
 	"\vconnections\x18\x04 \x01(\x04R\vconnections\x12\x18\n" +
-	"\aaddress\x18\x05 \x01(\tR\aaddress\"\xb5\r\n" +
+	"\aaddress\x18\x05 \x01(\tR\aaddress\"\x9c\x0e\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\rR\x06nodeId\x12\x18\n" +
@@ -3496,10 +3496,13 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\fcertificates\x18  \x03(\v2\x1e.posthorn.v1.CertificateStatusR\fcertificates\x12\x1c\n" +
 	"\acell_id\x18! \x01(\rH\bR\x06cellId\x88\x01\x01\x124\n" +
 	"\n" +
-	"cell_links\x18\" \x03(\v2\x15.posthorn.v1.CellLinkR\tcellLinks\x12,\n" +
-	"\x12accepted_api_files\x18# \x03(\tR\x10acceptedApiFiles\x12(\n" +
+	"cell_links\x18\" \x03(\v2\x15.posthorn.v1.CellLinkR\tcellLinks\x12Q\n" +
+	"\x0edefining_files\x18# \x03(\v2*.posthorn.v1.NodeStatus.DefiningFilesEntryR\rdefiningFiles\x12(\n" +
 	"\x10outdated_api_ids\x18$ \x03(\tR\x0eoutdatedApiIds\x1a=\n" +
 	"\x0fApiDigestsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a@\n" +
+	"\x12DefiningFilesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
 	"\x0f_leader_node_idB\x10\n" +
@@ -3791,7 +3794,7 @@ func file_posthorn_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_posthorn_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_posthorn_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_posthorn_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_posthorn_v1_admin_service_proto_goTypes = []any{
 	(NodeState)(0),                    // 0: posthorn.v1.NodeState
 	(CellLinkState)(0),                // 1: posthorn.v1.CellLinkState
@@ -3837,7 +3840,8 @@ var file_posthorn_v1_admin_service_proto_goTypes = []any{
 	(*TailRequest)(nil),               // 41: posthorn.v1.TailRequest
 	(*TailResponse)(nil),              // 42: posthorn.v1.TailResponse
 	nil,                               // 43: posthorn.v1.NodeStatus.ApiDigestsEntry
-	nil,                               // 44: posthorn.v1.GetDiagnosticsResponse.FilesEntry
+	nil,                               // 44: posthorn.v1.NodeStatus.DefiningFilesEntry
+	nil,                               // 45: posthorn.v1.GetDiagnosticsResponse.FilesEntry
 }
 var file_posthorn_v1_admin_service_proto_depIdxs = []int32{
 	9,  // 0: posthorn.v1.GetClusterResponse.cluster:type_name -> posthorn.v1.Cluster
@@ -3851,46 +3855,47 @@ var file_posthorn_v1_admin_service_proto_depIdxs = []int32{
 	43, // 8: posthorn.v1.NodeStatus.api_digests:type_name -> posthorn.v1.NodeStatus.ApiDigestsEntry
 	14, // 9: posthorn.v1.NodeStatus.certificates:type_name -> posthorn.v1.CertificateStatus
 	13, // 10: posthorn.v1.NodeStatus.cell_links:type_name -> posthorn.v1.CellLink
-	1,  // 11: posthorn.v1.CellLink.state:type_name -> posthorn.v1.CellLinkState
-	2,  // 12: posthorn.v1.Drain.phase:type_name -> posthorn.v1.DrainPhase
-	23, // 13: posthorn.v1.ListFailuresResponse.failures:type_name -> posthorn.v1.Failure
-	3,  // 14: posthorn.v1.Failure.reason:type_name -> posthorn.v1.FailureReason
-	24, // 15: posthorn.v1.Failure.requests:type_name -> posthorn.v1.FailedRequest
-	27, // 16: posthorn.v1.ListGroupsResponse.groups:type_name -> posthorn.v1.Group
-	28, // 17: posthorn.v1.Group.history:type_name -> posthorn.v1.HistorySize
-	4,  // 18: posthorn.v1.ListBusiestRequest.kind:type_name -> posthorn.v1.BusiestKind
-	5,  // 19: posthorn.v1.ListBusiestRequest.order:type_name -> posthorn.v1.BusiestOrder
-	33, // 20: posthorn.v1.ListBusiestResponse.rows:type_name -> posthorn.v1.Busy
-	36, // 21: posthorn.v1.ListApisResponse.apis:type_name -> posthorn.v1.ApiSummary
-	37, // 22: posthorn.v1.ApiSummary.stages:type_name -> posthorn.v1.StageSummary
-	38, // 23: posthorn.v1.StageSummary.routes:type_name -> posthorn.v1.RouteSummary
-	44, // 24: posthorn.v1.GetDiagnosticsResponse.files:type_name -> posthorn.v1.GetDiagnosticsResponse.FilesEntry
-	6,  // 25: posthorn.v1.TailResponse.event:type_name -> posthorn.v1.TailEvent
-	7,  // 26: posthorn.v1.AdminService.GetCluster:input_type -> posthorn.v1.GetClusterRequest
-	17, // 27: posthorn.v1.AdminService.DrainNode:input_type -> posthorn.v1.DrainNodeRequest
-	19, // 28: posthorn.v1.AdminService.RemoveNode:input_type -> posthorn.v1.RemoveNodeRequest
-	41, // 29: posthorn.v1.AdminService.Tail:input_type -> posthorn.v1.TailRequest
-	21, // 30: posthorn.v1.AdminService.ListFailures:input_type -> posthorn.v1.ListFailuresRequest
-	25, // 31: posthorn.v1.AdminService.ListGroups:input_type -> posthorn.v1.ListGroupsRequest
-	29, // 32: posthorn.v1.AdminService.CreateClientToken:input_type -> posthorn.v1.CreateClientTokenRequest
-	31, // 33: posthorn.v1.AdminService.ListBusiest:input_type -> posthorn.v1.ListBusiestRequest
-	34, // 34: posthorn.v1.AdminService.ListApis:input_type -> posthorn.v1.ListApisRequest
-	39, // 35: posthorn.v1.AdminService.GetDiagnostics:input_type -> posthorn.v1.GetDiagnosticsRequest
-	8,  // 36: posthorn.v1.AdminService.GetCluster:output_type -> posthorn.v1.GetClusterResponse
-	18, // 37: posthorn.v1.AdminService.DrainNode:output_type -> posthorn.v1.DrainNodeResponse
-	20, // 38: posthorn.v1.AdminService.RemoveNode:output_type -> posthorn.v1.RemoveNodeResponse
-	42, // 39: posthorn.v1.AdminService.Tail:output_type -> posthorn.v1.TailResponse
-	22, // 40: posthorn.v1.AdminService.ListFailures:output_type -> posthorn.v1.ListFailuresResponse
-	26, // 41: posthorn.v1.AdminService.ListGroups:output_type -> posthorn.v1.ListGroupsResponse
-	30, // 42: posthorn.v1.AdminService.CreateClientToken:output_type -> posthorn.v1.CreateClientTokenResponse
-	32, // 43: posthorn.v1.AdminService.ListBusiest:output_type -> posthorn.v1.ListBusiestResponse
-	35, // 44: posthorn.v1.AdminService.ListApis:output_type -> posthorn.v1.ListApisResponse
-	40, // 45: posthorn.v1.AdminService.GetDiagnostics:output_type -> posthorn.v1.GetDiagnosticsResponse
-	36, // [36:46] is the sub-list for method output_type
-	26, // [26:36] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	44, // 11: posthorn.v1.NodeStatus.defining_files:type_name -> posthorn.v1.NodeStatus.DefiningFilesEntry
+	1,  // 12: posthorn.v1.CellLink.state:type_name -> posthorn.v1.CellLinkState
+	2,  // 13: posthorn.v1.Drain.phase:type_name -> posthorn.v1.DrainPhase
+	23, // 14: posthorn.v1.ListFailuresResponse.failures:type_name -> posthorn.v1.Failure
+	3,  // 15: posthorn.v1.Failure.reason:type_name -> posthorn.v1.FailureReason
+	24, // 16: posthorn.v1.Failure.requests:type_name -> posthorn.v1.FailedRequest
+	27, // 17: posthorn.v1.ListGroupsResponse.groups:type_name -> posthorn.v1.Group
+	28, // 18: posthorn.v1.Group.history:type_name -> posthorn.v1.HistorySize
+	4,  // 19: posthorn.v1.ListBusiestRequest.kind:type_name -> posthorn.v1.BusiestKind
+	5,  // 20: posthorn.v1.ListBusiestRequest.order:type_name -> posthorn.v1.BusiestOrder
+	33, // 21: posthorn.v1.ListBusiestResponse.rows:type_name -> posthorn.v1.Busy
+	36, // 22: posthorn.v1.ListApisResponse.apis:type_name -> posthorn.v1.ApiSummary
+	37, // 23: posthorn.v1.ApiSummary.stages:type_name -> posthorn.v1.StageSummary
+	38, // 24: posthorn.v1.StageSummary.routes:type_name -> posthorn.v1.RouteSummary
+	45, // 25: posthorn.v1.GetDiagnosticsResponse.files:type_name -> posthorn.v1.GetDiagnosticsResponse.FilesEntry
+	6,  // 26: posthorn.v1.TailResponse.event:type_name -> posthorn.v1.TailEvent
+	7,  // 27: posthorn.v1.AdminService.GetCluster:input_type -> posthorn.v1.GetClusterRequest
+	17, // 28: posthorn.v1.AdminService.DrainNode:input_type -> posthorn.v1.DrainNodeRequest
+	19, // 29: posthorn.v1.AdminService.RemoveNode:input_type -> posthorn.v1.RemoveNodeRequest
+	41, // 30: posthorn.v1.AdminService.Tail:input_type -> posthorn.v1.TailRequest
+	21, // 31: posthorn.v1.AdminService.ListFailures:input_type -> posthorn.v1.ListFailuresRequest
+	25, // 32: posthorn.v1.AdminService.ListGroups:input_type -> posthorn.v1.ListGroupsRequest
+	29, // 33: posthorn.v1.AdminService.CreateClientToken:input_type -> posthorn.v1.CreateClientTokenRequest
+	31, // 34: posthorn.v1.AdminService.ListBusiest:input_type -> posthorn.v1.ListBusiestRequest
+	34, // 35: posthorn.v1.AdminService.ListApis:input_type -> posthorn.v1.ListApisRequest
+	39, // 36: posthorn.v1.AdminService.GetDiagnostics:input_type -> posthorn.v1.GetDiagnosticsRequest
+	8,  // 37: posthorn.v1.AdminService.GetCluster:output_type -> posthorn.v1.GetClusterResponse
+	18, // 38: posthorn.v1.AdminService.DrainNode:output_type -> posthorn.v1.DrainNodeResponse
+	20, // 39: posthorn.v1.AdminService.RemoveNode:output_type -> posthorn.v1.RemoveNodeResponse
+	42, // 40: posthorn.v1.AdminService.Tail:output_type -> posthorn.v1.TailResponse
+	22, // 41: posthorn.v1.AdminService.ListFailures:output_type -> posthorn.v1.ListFailuresResponse
+	26, // 42: posthorn.v1.AdminService.ListGroups:output_type -> posthorn.v1.ListGroupsResponse
+	30, // 43: posthorn.v1.AdminService.CreateClientToken:output_type -> posthorn.v1.CreateClientTokenResponse
+	32, // 44: posthorn.v1.AdminService.ListBusiest:output_type -> posthorn.v1.ListBusiestResponse
+	35, // 45: posthorn.v1.AdminService.ListApis:output_type -> posthorn.v1.ListApisResponse
+	40, // 46: posthorn.v1.AdminService.GetDiagnostics:output_type -> posthorn.v1.GetDiagnosticsResponse
+	37, // [37:47] is the sub-list for method output_type
+	27, // [27:37] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_posthorn_v1_admin_service_proto_init() }
@@ -3911,7 +3916,7 @@ func file_posthorn_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_posthorn_v1_admin_service_proto_rawDesc), len(file_posthorn_v1_admin_service_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   38,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
