@@ -23,4 +23,5 @@ usage_plans: { basic: {} }
 apis: { chat: { route_selection_expression: $request.body.action, stages: { prod: {} } } }
 domain_names: { chat.example.com: { api_mappings: [{ api_id: chat, stage: prod }] } }
 api_files: [more.yaml]
+default_api: chat
 cell: { id: 1 }
