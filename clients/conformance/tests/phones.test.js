@@ -183,6 +183,39 @@ describe('a handler that fails', { concurrency: true }, () => {
     });
   }
 
+  it('gets none of the waiting messages after a change of the user', async (t) => {
+    const group = 'kept-failing-shared';
+    let name = 'failing-ann';
+    let fail;
+    let store = () => new Promise((_, reject) => (fail = reject));
+    const user = await startUser(t, cluster, { name, token: () => tokenOf(name), retryHandlers: true, store: () => store() });
+    const join = user.join(group);
+    await join.joined;
+    // At the change, the join's handler is running, and the client's waits for its next attempt.
+    await publish(group, 'running');
+    await until(() => fail !== undefined);
+    store = isLocked;
+    await offer(user, 'failing');
+    await Promise.all([offer(user, 'waiting'), publish(group, 'waiting')]);
+    await until(() => user.messages.length > 1 && user.received.filter((text) => text.includes('waiting')).length === 2);
+
+    user.client.pause();
+    await until(() => closeCodes(user), [1000]);
+    name = 'failing-bob';
+    user.client.resume();
+    // The second answer is that to Bob's join.
+    await until(() => user.received.filter((text) => JSON.parse(text).type === 'ack').length, 2);
+    await user.settle();
+    const attempts = user.messages.length;
+    store = () => {};
+    fail(new Error('the database is closed'));
+    await publish(group, 'news');
+    assert.equal(await hasArrived({ name }, 'for Bob', 20_000), true);
+    await until(() => user.messages.includes('for Bob') && join.messages.includes('news'));
+    assert.deepEqual([user.messages.slice(attempts), join.messages], [['for Bob'], ['running', 'news']]);
+    assert.deepEqual([user.resets, join.resets], [['reconnected'], [`${group} reconnected`]]);
+  });
+
   it('keeps its message when the connection is renewed for lack of progress', async (t) => {
     let store = isLocked;
     const user = await startUser(t, cluster, { retryHandlers: true, patienceMs: 1000, store: () => store() });

@@ -63,6 +63,7 @@ final class PosthornClient {
   ///
   /// An exception of the handler goes to `onError`. The handler then gets a [Message] or a [Reset] again after a pause.
   /// Until it succeeds, the message is not reported as arrived, the stored position stays, and later events wait.
+  /// After a change of the user, it skips the messages that were meant for the earlier one.
   Future<void> handle(FutureOr<void> Function(PosthornEvent event) handler, {Future<void>? until}) =>
       Handling(_session, _session.mailbox, handler).run(events, until);
 

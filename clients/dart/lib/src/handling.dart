@@ -24,7 +24,7 @@ final class Handling {
   /// [events] reads the mailbox.
   Future<void> run(Stream<PosthornEvent> events, Future<void>? until) {
     _subscription = events.listen(_onEvent, onError: _ended.completeError, onDone: _end, cancelOnError: true);
-    final states = Stream.multi(_session.watch).listen(null, onDone: _onClosed);
+    final states = Stream.multi(_session.watch).listen(_onState, onDone: _onClosed);
     until?.whenComplete(_stop).ignore();
     return _ended.future.whenComplete(states.cancel);
   }
@@ -37,10 +37,10 @@ final class Handling {
   Future<void> _attempt(PosthornEvent event, int failures) async {
     _isRunning = true;
     try {
-      await _handler(event);
+      if (!_mailbox.isCurrentForeign) await _handler(event);
     } catch (error) {
       _session.onError(error);
-      if (event is Message || event is Reset) return _retry(event, failures);
+      if ((event is Message || event is Reset) && !_mailbox.isCurrentForeign) return _retry(event, failures);
     } finally {
       _isRunning = false;
     }
@@ -57,6 +57,12 @@ final class Handling {
     _isStopped = true;
     if (_pause.isSet) return _giveUp();
     if (!_isRunning) _end();
+  }
+
+  void _onState(StateChange _) {
+    if (!_pause.isSet || !_mailbox.isCurrentForeign) return;
+    _pause.clear();
+    _subscription.resume();
   }
 
   void _onClosed() {

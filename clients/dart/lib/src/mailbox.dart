@@ -17,11 +17,14 @@ const _eventsMax = 10000;
 const _bytesMax = 64 * 1024 * 1024;
 
 final class _Letter extends LinkedListEntry<_Letter> {
-  _Letter(this.event, this.size, this.hold);
+  _Letter(this.event, this.size, this.hold, {this.isForeign = false});
 
   final PosthornEvent event;
   final int size;
   final Hold? hold;
+
+  /// It was meant for an earlier user.
+  bool isForeign;
 }
 
 final class Mailbox {
@@ -40,6 +43,16 @@ final class Mailbox {
 
   bool get hasReader => _reader != null;
 
+  /// Whether the event that the reader is handling was meant for an earlier user.
+  bool get isCurrentForeign => _current?.isForeign ?? false;
+
+  /// Memberships outlast the user, so their events still count.
+  void onOtherUser() {
+    for (final letter in [?_current, ..._waiting]) {
+      letter.isForeign = letter.event is! Joined && letter.event is! Removed;
+    }
+  }
+
   void attach(MultiStreamController<PosthornEvent> reader, {void Function()? onCancel}) {
     _reader = reader;
     reader.onResume = _schedule;
@@ -52,10 +65,10 @@ final class Mailbox {
   }
 
   /// [hold] is released once the event is handled.
-  void add(PosthornEvent event, {int size = 0, Hold? hold}) {
+  void add(PosthornEvent event, {int size = 0, Hold? hold, bool isForeign = false}) {
     if (_hasEnded) return;
     if (_waiting.length >= _eventsMax || _bytes >= _bytesMax) _compact();
-    _append(_Letter(event, size, hold));
+    _append(_Letter(event, size, hold, isForeign: isForeign));
     _schedule();
   }
 
@@ -78,9 +91,9 @@ final class Mailbox {
   /// Drops the waiting events. With a [successor], that gets the messages and resets.
   void clear([Mailbox? successor]) {
     while (_waiting.isNotEmpty) {
-      final _Letter(:event, :size, :hold) = _remove(_waiting.first);
+      final _Letter(:event, :size, :hold, :isForeign) = _remove(_waiting.first);
       if (successor != null && (event is Message || event is Reset)) {
-        successor.add(event, size: size, hold: hold);
+        successor.add(event, size: size, hold: hold, isForeign: isForeign);
       } else {
         hold?.onDropped();
         hold?.release();
@@ -129,7 +142,7 @@ final class Mailbox {
       final kinds = kept[group] ??= {};
       final older = kinds[event.runtimeType]?..unlink();
       if (older?.hold != null) letter.hold?.release();
-      order.add(kinds[event.runtimeType] = _Letter(event, 0, older?.hold ?? letter.hold));
+      order.add(kinds[event.runtimeType] = _Letter(event, 0, older?.hold ?? letter.hold, isForeign: letter.isForeign));
     }
     while (order.isNotEmpty) {
       _append(order.first..unlink());

@@ -39,6 +39,9 @@ final class Session implements Owner {
   late final Topics _topics;
   Saver? _saver;
   final _own = Mailbox();
+
+  /// The joins that have a reader. Events can still wait in one that has ended.
+  final _joins = <Join>{};
   final _watchers = <MultiStreamController<StateChange>>{};
   StateChange _lastChange = const StateChange(ClientState.connecting);
 
@@ -71,12 +74,14 @@ final class Session implements Owner {
     if (connection.isClosed) return unawaited(reader.close());
     final topic = _topics.use(group);
     void leave() {
+      _joins.remove(join);
       // After a close, the stored position stays before the events that are dropped.
       if (connection.isClosed) return;
       topic.leave(join);
       _saver?.onChange();
     }
 
+    _joins.add(join);
     join.mailbox.attach(reader, onCancel: leave);
     topic.join(join);
   }
@@ -112,7 +117,7 @@ final class Session implements Owner {
     }
     final isOtherUser = _hasConnected && connected.userId != _userId;
     final hasGap = !_wasPaused || isOtherUser || _topics.all.any((topic) => topic.hasOwnGap);
-    if (isOtherUser) calls.requests.failAll('the user has changed');
+    if (isOtherUser) _onOtherUser();
     _refresh.plan(connected.expiresIn);
     _topics.onConnected(connected.groups, isOtherUser: isOtherUser);
     if (_hasConnected && hasGap) _own.add(const Reset(ResetReason.reconnected));
@@ -172,6 +177,14 @@ final class Session implements Owner {
 
   @override
   void onError(Object error) => scheduleMicrotask(() => (_options.onError ?? print)(error));
+
+  void _onOtherUser() {
+    calls.requests.failAll('the user has changed');
+    _own.onOtherUser();
+    for (final join in _joins) {
+      join.mailbox.onOtherUser();
+    }
+  }
 
   void _restore(String text) {
     if (text.isEmpty) return;

@@ -4,6 +4,8 @@ struct Backlog: Sendable {
     struct Entry: Sendable {
         let event: Event
         let mark: Mark?
+        /// How often the user had changed when the event came.
+        let userChanges: Int
     }
 
     private static let eventsMax = 20_000
@@ -24,7 +26,7 @@ struct Backlog: Sendable {
             front.removeAll { entry.replaces($0) }
             back.removeAll { entry.replaces($0) }
         }
-        if front.count + back.count >= Self.eventsMax || bytes >= Self.bytesMax { shed() }
+        if front.count + back.count >= Self.eventsMax || bytes >= Self.bytesMax { shed(userChanges: entry.userChanges) }
         back.append(entry)
         bytes += entry.bytes
     }
@@ -46,7 +48,7 @@ struct Backlog: Sendable {
 
     /// Leaves one reset for each group that loses messages, and the newest of its other events of each kind.
     /// The messages that a backend waits for stay.
-    private mutating func shed() {
+    private mutating func shed(userChanges: Int) {
         var resets: [Name?: Entry] = [:]
         var others: [Name?: [Entry]] = [:]
         var awaited: [Entry] = []
@@ -56,7 +58,7 @@ struct Backlog: Sendable {
             case .message where entry.mark?.onHandled != nil: awaited.append(entry)
             case .message, .reset:
                 let reset = Reset(group: entry.group, reason: .moved)
-                resets[group] = Entry(event: .reset(reset), mark: resets[group]?.mark ?? entry.mark)
+                resets[group] = Entry(event: .reset(reset), mark: resets[group]?.mark ?? entry.mark, userChanges: entry.userChanges)
             case .values, .online, .removed:
                 others[group] = (others[group] ?? []).filter { !entry.replaces($0) } + [entry]
             }
@@ -66,7 +68,7 @@ struct Backlog: Sendable {
         back += others.values.joined()
         bytes = back.reduce(0) { $0 + $1.bytes }
         guard back.count > Self.eventsMax / 2 || bytes > Self.bytesMax / 2 else { return }
-        back = [Entry(event: .reset(Reset(group: nil, reason: .moved)), mark: nil)]
+        back = [Entry(event: .reset(Reset(group: nil, reason: .moved)), mark: nil, userChanges: userChanges)]
         bytes = 0
     }
 }

@@ -65,7 +65,7 @@ public final class Client: Sendable {
     ///   - last: Begin with this many of the newest messages of the group's history.
     ///   - after: Begin after this `position` of an earlier message. It takes precedence over `last`.
     public func join(_ group: String, last: Int? = nil, after: String? = nil) -> Membership {
-        let join = Join(group: Name(group), last: last, after: after)
+        let join = Join(group: Name(group), last: last, after: after, mailbox: Mailbox(userChanges: outlets.userChanges))
         engine.run { $0.join(join) }
         return Membership(join) { self.engine.run { $0.topics.leave(join) } }
     }
@@ -74,6 +74,7 @@ public final class Client: Sendable {
     ///
     /// An error of the handler goes to `onError`. The handler then gets a message or a reset again after a pause. Until it
     /// succeeds, the message is not reported as arrived, the stored position stays before it, and later events wait.
+    /// After a change of the user, it skips the messages that were meant for the earlier one.
     public func handle(isolation: isolated (any Actor)? = #isolation, _ handler: (Event) async throws -> Void) async {
         await drain(outlets.events, isolation, handler)
     }
@@ -149,16 +150,22 @@ public final class Client: Sendable {
 
     private func drain(_ mailbox: Mailbox, _ isolation: isolated (any Actor)?, _ handler: (Event) async throws -> Void) async {
         while let event = await mailbox.borrow() {
-            let isHandled = await retry(event, isolation, handler)
+            let isHandled = await retry(event, of: mailbox, isolation, handler)
             mailbox.settle(isHandled: isHandled)
             if !isHandled { return }
         }
     }
 
     /// Returns false if the task is cancelled, or the client has closed, before the handler has succeeded.
-    private func retry(_ event: Event, _ isolation: isolated (any Actor)?, _ handler: (Event) async throws -> Void) async -> Bool {
+    private func retry(
+        _ event: Event,
+        of mailbox: Mailbox,
+        _ isolation: isolated (any Actor)?,
+        _ handler: (Event) async throws -> Void
+    ) async -> Bool {
         var failures = 0
         repeat {
+            if mailbox.isLentForeign { return true }
             do {
                 try await handler(event)
                 return true
@@ -167,12 +174,22 @@ public final class Client: Sendable {
                 outlets.report(error)
             }
             switch event {
-            case .message, .reset: try? await Task.sleep(nanoseconds: UInt64(backoff(failures: failures) * 1e9))
+            case .message, .reset: await waitForRetry(of: mailbox, failures: failures)
             case .values, .online, .removed: return true
             }
             failures += 1
         } while !Task.isCancelled && status.state != .closed
         return false
+    }
+
+    /// A close or a change of the user ends the pause.
+    private func waitForRetry(of mailbox: Mailbox, failures: Int) async {
+        await withTaskGroup(of: Void.self) { group in
+            group.addTask { _ = try? await Task.sleep(nanoseconds: UInt64(backoff(failures: failures) * 1e9)) }
+            group.addTask { for await _ in self.statuses where mailbox.isLentForeign { return } }
+            _ = await group.next()
+            group.cancelAll()
+        }
     }
 
     private func send(to target: Call.Target, _ data: Payload, _ options: RequestOptions) -> Task<Void, any Error> {

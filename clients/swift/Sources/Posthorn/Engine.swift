@@ -78,7 +78,10 @@ final class Engine: ConnectionOwner {
         hasConnected = true
         user = connected.userId
         wasPaused = false
-        if isOtherUser { calls.requests.failAll("the user has changed") }
+        if isOtherUser {
+            outlets.userChanges.withLock { $0 += 1 }
+            calls.requests.failAll("the user has changed")
+        }
         refresh.plan(expiresIn: connected.expiresIn)
         topics.onConnected(isOtherUser: isOtherUser, given: connected.groups)
         if hasGap { outlets.events.put(.reset(reset), mark: nil) }

@@ -4,13 +4,14 @@ final class Join: Sendable {
     let group: Name
     let last: Int?
     let after: String?
-    let mailbox = Mailbox()
+    let mailbox: Mailbox
     let isJoined = Promise<Bool>()
 
-    init(group: Name, last: Int?, after: String?) {
+    init(group: Name, last: Int?, after: String?, mailbox: Mailbox) {
         self.group = group
         self.last = last
         self.after = after
+        self.mailbox = mailbox
     }
 
     func validate() throws {

@@ -35,11 +35,24 @@ final class Mailbox: Sendable {
     }
 
     private let contents = Locked(Contents())
+    private let userChanges: Locked<Int>
+
+    init(userChanges: Locked<Int>) {
+        self.userChanges = userChanges
+    }
 
     var failure: (any Error)? { contents.withLock { $0.failure } }
 
+    /// Whether the borrowed event was meant for an earlier user. The end of a membership still counts.
+    var isLentForeign: Bool {
+        guard let entry = contents.withLock({ $0.lent }) else { return false }
+        if case .removed = entry.event { return false }
+        return userChanges.withLock { $0 != entry.userChanges }
+    }
+
     func put(_ event: Event, mark: Mark?) {
-        changeAndWake { if !$0.hasEnded { $0.backlog.append(Backlog.Entry(event: event, mark: mark)) } }
+        let entry = Backlog.Entry(event: event, mark: mark, userChanges: userChanges.withLock { $0 })
+        changeAndWake { if !$0.hasEnded { $0.backlog.append(entry) } }
     }
 
     /// The reader still gets the events that wait.

@@ -4,11 +4,13 @@ struct Outlets: Sendable {
     private static let errorsMax = 1000
 
     let status = Locked(Client.Status())
-    let events = Mailbox()
+    let userChanges = Locked(0)
+    let events: Mailbox
     let report: @Sendable (any Error) -> Void
     let store: (@Sendable (String) -> Void)?
 
     init(_ options: Options) {
+        events = Mailbox(userChanges: userChanges)
         report = Relay(to: options.onError, waitingMax: Self.errorsMax).function
         store = options.onPositions.map { Relay(to: $0, waitingMax: 1).function }
     }

@@ -67,6 +67,7 @@ public class Client internal constructor(private val engine: Engine) : Closeable
      * Collects [events], or the flow of a [join]. If [handler] throws for a [Message] or a [Reset], it gets that event again after a pause.
      * Until it succeeds, the message is not reported as arrived, the stored position stays before it, and later events wait.
      * After [close], a failure ends this call, and leaves the message to the next process.
+     * After a change of the user, it skips the messages that were meant for the earlier one.
      *
      * @param onError Gets each exception of [handler].
      */
@@ -138,15 +139,16 @@ public class Client internal constructor(private val engine: Engine) : Closeable
     /** Returns false if the client has closed before the handler has succeeded. */
     private suspend fun retry(event: Event, onError: (Throwable) -> Unit, handler: suspend (Event) -> Unit): Boolean {
         var failures = 0
-        while (true) {
+        while (!event.isForeign) {
             val error = runCatching { handler(event) }.exceptionOrNull() ?: return true
             // A CancellationException can also be a failure, as from `withTimeout`.
             currentCoroutineContext().ensureActive()
             runCatching { onError(error) }.onFailure(Throwable::printStackTrace)
             if (event !is Message && event !is Reset) return true
-            val closed = withTimeoutOrNull(pauseMs(failures++)) { status.first { it.state == State.CLOSED } }
-            if (closed != null) return false
+            withTimeoutOrNull(pauseMs(failures++)) { status.first { it.state == State.CLOSED || event.isForeign } }
+            if (status.value.state == State.CLOSED) return false
         }
+        return true
     }
 
     private fun flowOf(group: String, beginning: Beginning): Flow<Event> {

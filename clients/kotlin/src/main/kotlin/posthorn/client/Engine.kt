@@ -31,6 +31,10 @@ internal class Engine(private val settings: Settings, clockMs: () -> Long = ::de
     private var wasPaused = false
     override val hasSentData get() = calls.hasSentData
 
+    @Volatile
+    override var login = Login()
+        private set
+
     fun start() {
         inbox.put(status.value)
         settings.positions?.let { store ->
@@ -69,7 +73,7 @@ internal class Engine(private val settings: Settings, clockMs: () -> Long = ::de
         val hasGap = !isFirst && (!wasPaused || isOtherUser || topics.all.any { it.hasOwnGap })
         previous = connected
         wasPaused = false
-        if (isOtherUser) calls.requests.failAll("the user has changed")
+        if (isOtherUser) onOtherUser()
         refresh.plan(connected.expiresInS)
         topics.onConnected(isOtherUser, connected.groups)
         if (isFirst && isStoreCorrupt) inbox.put(Reset(null, Reset.Reason.MOVED))
@@ -114,6 +118,12 @@ internal class Engine(private val settings: Settings, clockMs: () -> Long = ::de
     }
 
     override fun onError(error: Throwable): Unit = inbox.put(Failure(error))
+
+    private fun onOtherUser() {
+        login.isOver = true
+        login = Login()
+        calls.requests.failAll("the user has changed")
+    }
 
     private suspend fun restore(store: PositionStore) {
         try {

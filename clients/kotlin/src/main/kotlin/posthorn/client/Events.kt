@@ -26,11 +26,17 @@ public class Message internal constructor(
     public val isRemoved: Boolean,
     internal val wantsAck: Boolean,
 ) : Event {
+    @Transient
+    internal var login: Login? = null
+
     override fun toString(): String = "Message(group=$group, position=$position, data=$data)"
 }
 
 /** Messages may have been missed. Load the current state from your backend. */
 public data class Reset(override val group: String?, val reason: Reason) : Event {
+    @Transient
+    internal var login: Login? = null
+
     public enum class Reason {
         /** The client has a new connection, and these messages have no history. */
         RECONNECTED,
@@ -56,7 +62,10 @@ public data class Joined(override val group: String) : Event
 public data class Removed(override val group: String) : Event
 
 /** The latest value of each key of a group with `keep: latest`. [isComplete] is false while the node is still sending all values. */
-public data class Values(override val group: String?, val all: Map<String, Data>, val isComplete: Boolean) : Event
+public data class Values(override val group: String?, val all: Map<String, Data>, val isComplete: Boolean) : Event {
+    @Transient
+    internal var login: Login? = null
+}
 
 /** The first 1,000 users that are online in a group, the number of all, and the stage's `presence_data` by user. */
 public data class Online(
@@ -64,7 +73,10 @@ public data class Online(
     val users: List<String>,
     val count: Long,
     val userData: Map<String, Map<String, String>>,
-) : Event
+) : Event {
+    @Transient
+    internal var login: Login? = null
+}
 
 /** An error that has no other receiver, such as an exception of the function `token`. */
 public data class Failure(val error: Throwable) : Event

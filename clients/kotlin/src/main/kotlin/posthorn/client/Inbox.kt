@@ -29,6 +29,8 @@ internal class Entry(val event: Event, val chars: Int = 0, val mark: Mark? = nul
 
 internal class Inbox(private val owner: Owner) {
     interface Owner {
+        val login: Login
+
         fun onHandled(event: Event)
 
         /** A reset has replaced the message. This runs under the lock. */
@@ -52,6 +54,7 @@ internal class Inbox(private val owner: Owner) {
     fun put(entry: Entry) {
         synchronized(lock) {
             val event = entry.event
+            owner.login.claim(event)
             if (event is Values) entries.removeAll { it.event is Values && it.event.group == event.group }
             if (entries.size >= EVENTS_MAX || chars >= EVENT_CHARS_MAX) makeRoom()
             entries.addLast(entry)
@@ -122,7 +125,7 @@ internal class Inbox(private val owner: Owner) {
         entries.mapNotNull { it.event as? Message }.forEach(owner::onDropped)
         entries.clear()
         chars = 0
-        lost.takeLast(KEPT_MAX).mapTo(entries) { Entry(Reset(it.event.group, Reset.Reason.MOVED), mark = it.mark) }
+        lost.takeLast(KEPT_MAX).mapTo(entries) { Entry(Reset(it.event.group, Reset.Reason.MOVED).also(owner.login::claim), mark = it.mark) }
         kept.mapTo(entries) { Entry(it.event) }
     }
 }
