@@ -121,7 +121,7 @@ impl EdgeCalls {
             Box::pin(async move {
                 let mut response = self.respond(request).await;
                 // While the node drains, callers must connect to another node.
-                let may_stay = permit.is_released() && self.gateway.draining().phase().is_none();
+                let may_stay = permit.is_released() && !self.gateway.draining().has_begun();
                 match may_stay {
                     true => is_answered.store(true, Ordering::Relaxed),
                     false => {

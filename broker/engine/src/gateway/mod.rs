@@ -286,7 +286,7 @@ impl Gateway {
 
     /// Whether load balancers should send new clients to this node.
     pub fn is_ready(&self) -> bool {
-        self.draining().phase().is_none() && self.consensus.not_ready().is_none()
+        !self.draining().has_begun() && self.consensus.not_ready().is_none()
     }
 
     /// `None` before this node belongs to a cluster.
