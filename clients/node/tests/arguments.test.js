@@ -23,7 +23,7 @@ const VALID = {
   api: `${ABSENT} empty text`, stage: `${ABSENT} empty text`, token: `${ABSENT} empty text function`, tls: `${FALSY} true object misspelled`,
   timeoutMs: `${ABSENT} fraction`, attemptTimeoutMs: `${ABSENT} fraction`, changeTimeoutMs: `${ABSENT} fraction`,
   // Calls
-  message: 'empty text false true zero fraction list holes object misspelled Map Promise', key: 'text', tags: 'object misspelled', publishes: 'list',
+  message: 'empty text false true zero fraction list holes object misspelled Map', key: 'text', tags: 'object misspelled', publishes: 'list',
   request: 'undefined object misspelled', options: 'undefined object', signal: FALSY, headers: `${FALSY} object`, after: FALSY,
   idempotencyKey: `${FALSY} text`, waitFor: ABSENT, ttlS: `${ABSENT} zero`, waitMaxMs: `${ABSENT} zero`, arrivalWaitMs: `${ABSENT} zero`,
   ends: `${ABSENT} false`, transient: `${ABSENT} false true`, eventName: `${ABSENT} empty text`, removes: `${ABSENT} false true`,
@@ -40,7 +40,7 @@ const VALID = {
   'token user': `${ABSENT} empty text zero fraction`, 'connect user': `${ABSENT} empty text zero fraction`, claims: `${ABSENT} object misspelled`,
   apiFile: 'text', 'startCluster api': `${ABSENT} text`, 'startCluster stage': `${ABSENT} text`, backends: `${ABSENT} object`,
   'startCluster nodes': ABSENT, 'startCluster secrets': ABSENT, listener: 'function', last: `${ABSENT} zero`, 'join after': ABSENT,
-  data: 'undefined null empty text false true zero fraction NaN list holes object misspelled Map Promise',
+  data: 'undefined null empty text false true zero fraction NaN list holes object misspelled Map',
 };
 
 /** Returns the slips with which `use` succeeds. Any other result must be a deliberate rejection. */
