@@ -1,4 +1,5 @@
-# Runs all that a release needs. It also repeats the tests with outside clients to find races: every round must pass.
+# Runs all that a release needs, and searches for faults with new seeds and inputs.
+# It also repeats the tests with outside clients to find races: every round must pass.
 name: Nightly
 on:
   schedule:
@@ -13,6 +14,15 @@ jobs:
     uses: ./.github/workflows/stage.yml
     with:
       stage: all
+
+  search:
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [search-simulation, search-swarm, search-soak, search-fuzz]
+    uses: ./.github/workflows/stage.yml
+    with:
+      stage: ${{ matrix.stage }}
 
   clients:
     strategy:

@@ -17,7 +17,7 @@ permissions:
 jobs:
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ inputs.stage == 'all' && 300 || 60 }}
+    timeout-minutes: ${{ (inputs.stage == 'all' || startsWith(inputs.stage, 'search-')) && 300 || 60 }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -31,8 +31,15 @@ jobs:
           shared-key: ${{ inputs.stage }}
           # A failed test must not discard the build.
           cache-on-failure: true
+      - name: Restore the fuzzers' latest corpus
+        if: inputs.stage == 'search-fuzz'
+        uses: actions/cache/restore@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
+        with:
+          path: target/fuzz
+          key: fuzz-corpus-${{ github.run_id }}-${{ github.run_attempt }}
+          restore-keys: fuzz-corpus-
       - name: Make room for the builds of earlier releases and for the toolchains
-        if: inputs.stage == 'all'
+        if: inputs.stage == 'all' || inputs.stage == 'search-swarm'
         run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet
       - name: Install micromamba, with which stages install their versions of Dart and Gradle
         run: |
@@ -45,6 +52,12 @@ jobs:
       - name: Give the files of root to the user that uploads them
         if: always()
         run: sudo chown -R "$USER" ~/.cargo .
+      - name: Save the fuzzers' corpus
+        if: always() && inputs.stage == 'search-fuzz'
+        uses: actions/cache/save@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
+        with:
+          path: target/fuzz
+          key: fuzz-corpus-${{ github.run_id }}-${{ github.run_attempt }}
       - name: Upload the logs and data of failed tests
         if: failure()
         uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0

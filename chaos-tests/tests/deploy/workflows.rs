@@ -55,6 +55,15 @@ fn jobs_that_need_the_history_check_it_out() {
 }
 
 #[test]
+fn each_search_runs_every_night() {
+    let stages = code_of(".ci/stages");
+    let names = words(&stages).filter_map(|word| word.strip_prefix("stage_"));
+    let searches: Value = names.filter(|name| name.starts_with("search-")).collect();
+    let job = &jobs()[".github/workflows/nightly.yml: search"];
+    assert_eq!(job["strategy"]["matrix"]["stage"], searches);
+}
+
+#[test]
 fn a_clone_on_windows_has_the_same_bytes() {
     for file in ["deploy/lambda-layer/posthorn/wrapper", ".ci/run", "docs/images/trace.png"] {
         let content = |form: &str| {
