@@ -79,21 +79,24 @@ impl GroupStreams {
         match (decided, piece) {
             (Piece::Publish(stream), Some((number, content))) => {
                 let content = content.with_stream(requests::piece(&id, number));
+                let Stream { serial, group, no_echo, .. } = stream;
                 let streams = self.clone();
                 let respond = move |reached: Result<_, DeliverError>| {
                     let handle = &in_flight.handle;
+                    let Some(hub) = hub_of(handle) else { return };
                     if let Err(error) = reached {
+                        if hub.streams.lock().is_replaced(&id, serial) {
+                            return;
+                        }
                         let error = StreamError::new("InternalServerError", &unpublished(error));
                         return streams.end(handle, &id, Some(&error), None);
                     }
-                    let Some(hub) = hub_of(handle) else { return };
                     // Locked while sending: clients accept only numbers that grow.
                     let mut streams = hub.streams.lock();
-                    if let Some(next) = streams.on_published(&id, number) {
+                    if let Some(next) = streams.on_published(&id, serial, number) {
                         send(handle, requests::stream_ack(&id, next));
                     }
                 };
-                let Stream { group, no_echo, .. } = stream;
                 let message =
                     GroupMessage { group, content, no_echo, key: None, frame_bytes, part };
                 self.publishers.publish_from(&handle, message, respond);

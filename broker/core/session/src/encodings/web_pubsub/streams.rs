@@ -15,10 +15,14 @@ const STREAMS_MAX: usize = 100;
 #[derive(Debug, Default)]
 pub struct Streams {
     open: BTreeMap<Box<str>, Stream>,
+    /// Number of streams so far.
+    opened: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stream {
+    /// Distinguishes it from earlier streams with the same ID.
+    pub serial: u64,
     pub group: Arc<str>,
     /// The client does not get its own pieces, even if it is a member.
     pub no_echo: bool,
@@ -63,7 +67,16 @@ impl Streams {
         if self.open.len() >= STREAMS_MAX {
             return Err(TooMany);
         }
-        let stream = Stream { group, no_echo, next: 1, unpublished: 1, pause_max, active_at: now };
+        self.opened += 1;
+        let stream = Stream {
+            serial: self.opened,
+            group,
+            no_echo,
+            next: 1,
+            unpublished: 1,
+            pause_max,
+            active_at: now,
+        };
         self.open.insert(id.into(), stream);
         Ok(1)
     }
@@ -85,10 +98,19 @@ impl Streams {
     }
 
     /// A piece was published. Returns the number of the next one if this is news to the client.
-    pub fn on_published(&mut self, id: &str, number: u64) -> Option<u64> {
+    pub fn on_published(&mut self, id: &str, serial: u64, number: u64) -> Option<u64> {
+        if self.is_replaced(id, serial) {
+            return None;
+        }
         let stream = self.open.get_mut(id).filter(|stream| number >= stream.unpublished)?;
+        debug_assert!(number < stream.next, "a piece is acknowledged before it has arrived");
         stream.unpublished = number + 1;
         Some(stream.unpublished)
+    }
+
+    /// Whether a later stream has this ID now. Results for the earlier one must not affect it.
+    pub fn is_replaced(&self, id: &str, serial: u64) -> bool {
+        self.open.get(id).is_some_and(|stream| stream.serial != serial)
     }
 
     /// The stream that ends first unless the client sends something before, and when.
@@ -139,6 +161,23 @@ mod tests {
         assert_eq!(streams.open(start, "0", group(), PAUSE), Ok(1), "it is open");
     }
 
+    #[test]
+    fn a_late_result_does_not_acknowledge_a_later_stream_with_the_same_id() {
+        let mut streams = Streams::default();
+        let now = Instant::now();
+        let [earlier, later] = [(); 2].map(|()| {
+            streams.end("a");
+            assert_eq!(streams.open(now, "a", ("room".into(), false), PAUSE), Ok(1));
+            let Piece::Publish(stream) = streams.on_piece(now, "a", Some(1)) else {
+                panic!("the first piece is not published")
+            };
+            stream.serial
+        });
+        assert_eq!(streams.on_published("a", earlier, 1), None);
+        assert_eq!(streams.on_piece(now, "a", Some(1)), Piece::Repeated(1));
+        assert_eq!(streams.on_published("a", later, 1), Some(2));
+    }
+
     proptest! {
         /// Clients repeat pieces that were not acknowledged, and go back if one is missing.
         #[test]
@@ -154,8 +193,8 @@ mod tests {
                         published += 1;
                         // The answers of other nodes may arrive in another order.
                         if published % 2 == 0 {
-                            prop_assert_eq!(streams.on_published("a", published), Some(published + 1));
-                            prop_assert_eq!(streams.on_published("a", published - 1), None);
+                            prop_assert_eq!(streams.on_published("a", stream.serial, published), Some(published + 1));
+                            prop_assert_eq!(streams.on_published("a", stream.serial, published - 1), None);
                         }
                         prop_assert_eq!((number, stream.next), (published, published));
                     }
