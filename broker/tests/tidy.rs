@@ -68,6 +68,30 @@ fn the_core_is_pure() {
     }
 }
 
+/// A paragraph that begins with "Checked by" names functions of tests, in backticks.
+#[test]
+fn invariants_of_the_core_are_asserted_or_name_their_checks() {
+    let all: String = rust_files("core").map(|(_, text)| text).collect();
+    for (path, text) in sources("core").filter(|(_, text)| text.contains("//! Invariant")) {
+        let paragraph = text.lines().skip_while(|line| !line.starts_with("//! Checked by"));
+        let paragraph = paragraph.take_while(|line| line.starts_with("//! "));
+        let checks: Vec<_> =
+            paragraph.flat_map(|line| line.split('`').skip(1).step_by(2)).collect();
+        assert!(
+            !checks.is_empty() || code_of(&text).any(|(_, line)| line.contains("debug_assert")),
+            "{}: add a `debug_assert!` for the invariants, or name their tests after \"Checked by\"",
+            path.display()
+        );
+        for check in checks {
+            assert!(
+                all.contains(&format!("fn {check}(")),
+                "{}: `{check}` does not exist",
+                path.display()
+            );
+        }
+    }
+}
+
 #[test]
 fn sessions_and_delivery_know_no_encoding() {
     let encodings = root().join("core/session/src/encodings");
@@ -203,6 +227,11 @@ fn is_test(path: &Path) -> bool {
 
 /// The Rust files below a folder that are in the `src` of a crate.
 fn sources(folder: &str) -> impl Iterator<Item = (PathBuf, String)> + use<> {
+    let depth = root().iter().count();
+    rust_files(folder).filter(move |(path, _)| path.iter().skip(depth).any(|part| part == "src"))
+}
+
+fn rust_files(folder: &str) -> impl Iterator<Item = (PathBuf, String)> + use<> {
     let mut folders = vec![root().join(folder)];
     let mut files = Vec::new();
     while let Some(folder) = folders.pop() {
@@ -215,7 +244,6 @@ fn sources(folder: &str) -> impl Iterator<Item = (PathBuf, String)> + use<> {
             }
         }
     }
-    files.retain(|path| path.iter().skip(root().iter().count()).any(|part| part == "src"));
     files.into_iter().map(|path| {
         let text = fs::read_to_string(&path).expect("cannot read the file");
         (path, text)

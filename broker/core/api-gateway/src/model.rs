@@ -6,6 +6,9 @@
 //! * A message is validated once, in time bounded by its size and the schema. Regular expressions
 //!   are matched in linear time, so lookaround and backreferences are not supported.
 //!
+//! Checked by `invalid_and_unsupported_schemas_are_rejected`,
+//! `circular_schemas_do_not_loop_forever` and `patterns_take_linear_time`.
+//!
 //! Where API Gateway's documentation leaves a choice: a message counts as JSON if
 //! [`route`](posthorn_types::json) can parse it, and its numbers must fit a double. Text that is not
 //! JSON matches no model. If the selection expression has no result, or one that names no model,

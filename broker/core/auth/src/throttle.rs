@@ -78,6 +78,7 @@ impl TokenBucket {
     pub fn take(&mut self, now: Instant, throttle: Throttle) -> Result<(), Throttled> {
         self.peek(now, throttle)?;
         self.taken += TOKEN;
+        debug_assert!(self.taken <= throttle.capacity(), "more than a burst is taken");
         Ok(())
     }
 

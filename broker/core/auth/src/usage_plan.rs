@@ -122,7 +122,12 @@ impl UsagePlans {
     fn find(&self, value: &str, stage: &Stage) -> Option<(&Name, &Plan)> {
         let key = self.keys.get(&Sha256::of(value.as_bytes())).filter(|key| key.enabled)?;
         let index = self.plan_indexes.get(&(key.id.clone(), stage.clone()))?;
-        Some((&key.id, &self.plans[*index]))
+        let plan = &self.plans[*index];
+        debug_assert!(
+            plan.keys.contains(&key.id) && plan.stages.contains_key(stage),
+            "the index names the plan of another key or stage"
+        );
+        Some((&key.id, plan))
     }
 }
 
@@ -191,7 +196,9 @@ impl Usage {
             quota.take(now_ms, limit)?;
         }
         for (bucket, throttle) in buckets {
-            bucket.take(now, throttle)?;
+            let taken = bucket.take(now, throttle);
+            debug_assert!(taken.is_ok(), "a rejected request was charged");
+            taken?;
         }
         Ok(key.clone())
     }

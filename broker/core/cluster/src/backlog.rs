@@ -135,8 +135,17 @@ impl<K: Ord + Clone, T> Backlog<K, T> {
             while let Some(Entry { pending, since, failures }) = queue.begin_call(now) {
                 calls.push(Call { backend: backend.clone(), pending, since, failures });
             }
+            debug_assert!(
+                queue.is_empty() || queue.in_progress > 0 || queue.poll_timeout().is_some(),
+                "entries wait for neither an answer nor a timer"
+            );
         }
         self.queues.retain(|_, queue| !queue.is_empty());
+        debug_assert_eq!(
+            self.queues.values().map(|queue| queue.waiting() + queue.in_progress).sum::<usize>(),
+            self.len,
+            "an entry is lost or counted twice"
+        );
         calls
     }
 
@@ -170,7 +179,7 @@ impl<K: Ord + Clone, T> Backlog<K, T> {
     }
 
     fn end_call(&mut self, backend: &K, change: impl FnOnce(&mut Queue<T>)) {
-        // The queue exists as long as one of its calls is in progress.
+        debug_assert!(self.queues.contains_key(backend), "a call in progress has no queue");
         if let Some(queue) = self.queues.get_mut(backend) {
             queue.in_progress -= 1;
             self.len -= 1;

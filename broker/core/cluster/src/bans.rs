@@ -228,6 +228,7 @@ impl ApiBans {
         }
         self.by_end.insert((ban.until_s, key.clone()));
         self.by_key.insert(key, ban);
+        debug_assert_eq!(self.by_key.len(), self.by_end.len(), "a ban has two ends, or none");
     }
 
     fn remove(&mut self, key: &BanKey) -> Option<Ban> {
@@ -238,6 +239,11 @@ impl ApiBans {
             self.prefix_lengths.entry(network.prefix_length).and_modify(|count| *count -= 1);
             self.prefix_lengths.retain(|_, count| *count > 0);
         }
+        debug_assert_eq!(self.by_key.len(), self.by_end.len(), "a removed ban keeps its end");
+        debug_assert!(
+            !self.by_key.is_empty() || *self == ApiBans::default(),
+            "removed bans take room"
+        );
         Some(ban)
     }
 

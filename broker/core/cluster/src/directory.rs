@@ -17,6 +17,9 @@
 //! * The protocol version never decreases. A command that needs a version appears in the log only after the version was
 //!   raised to it.
 //!
+//! Checked by `a_late_repetition_does_not_restore_closed_connections`, and across nodes by
+//! `invariants_hold_and_the_directory_matches_the_open_connections_for_all_seeds`.
+//!
 //! Reasons:
 //!
 //! * Only the first join and the last leave of a topic at a node need a commit, and a message crosses the network once for each
@@ -448,6 +451,7 @@ impl Directory {
         if let Some(current) = current {
             self.evict(current);
         }
+        debug_assert_eq!(self.current(run.node), None, "a node gets a second current run");
         self.epoch += 1;
         self.latest.insert(run.node, run.incarnation);
         self.runs.insert(run, Run::new(disk, fabric_address.clone(), self.epoch));
@@ -461,6 +465,7 @@ impl Directory {
             evicted.topics = TopicSet::default();
         }
         self.forget_if_settled(run);
+        debug_assert!(self.run(run).is_none_or(|own| own.connections > 0), "a settled run stays");
     }
 
     fn update(&mut self, run: NodeRun, update: &Update) -> Applied {
@@ -524,6 +529,7 @@ impl Directory {
             }
         }
         self.forget_if_settled(former);
+        debug_assert!(self.entry(connection).is_some_and(|own| own.owner == run), "wrong owner");
     }
 
     /// Removes an entry of this run, or an orphaned one. Entries that another current run has stay.

@@ -93,6 +93,7 @@ impl Entries {
         let kind = (StageKey::new(api, stage), entry.owner, entry.standby);
         let counts = Arc::make_mut(&mut self.counts);
         let count = counts.entry(kind).or_default();
+        debug_assert!(change > 0 || *count > 0, "an entry was not counted");
         *count = count.saturating_add_signed(change);
         if *count == 0 {
             counts.remove(&kind);

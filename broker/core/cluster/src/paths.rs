@@ -8,6 +8,9 @@
 //!
 //! * There are no copies while both ends hear each other directly, unless the link has lately lost many datagrams.
 //! * Two nodes that both reach the leader find a carrier, because every node that was heard lately gets its turn.
+//!
+//! Checked by `acknowledgements_and_answered_datagrams_are_not_copied` and
+//! `carriers_take_turns_until_one_works_and_copies_end_when_the_link_is_back`.
 
 mod loss;
 

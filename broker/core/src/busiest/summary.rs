@@ -8,6 +8,8 @@
 //! * It lists at most twice that many. Until it has seen more, all values are exact.
 //! * A value lacks at most the weight of the threshold, and a key that is not listed has at most this weight.
 //! * The threshold is at most the total weight divided by `size`.
+//!
+//! Checked by `no_key_loses_more_than_its_share_of_the_total`.
 
 use hashbrown::HashTable;
 
@@ -57,6 +59,7 @@ impl<V> Summary<V> {
             *counter = bound;
             return None;
         }
+        debug_assert!(self.listed.len() < 2 * self.size, "too many keys are listed");
         let entry = Entry { hash, bound, value: new() };
         Some(&mut self.listed.insert_unique(hash, entry, |entry| entry.hash).into_mut().value)
     }
@@ -89,6 +92,10 @@ impl<V> Summary<V> {
             *counter = counter.max(bound);
             self.threshold = self.threshold.max(bound);
         }
+        debug_assert!(
+            !entries.iter().any(|entry| entry.bound < self.threshold),
+            "a listed key is lighter than a dropped one"
+        );
         for entry in entries {
             self.listed.insert_unique(entry.hash, entry, |entry| entry.hash);
         }

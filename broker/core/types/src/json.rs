@@ -157,9 +157,9 @@ impl<'a> Iterator for ObjectEntries<'a> {
         if !std::mem::take(more) {
             return None;
         }
-        let name = cursor.name().ok()?;
-        let value = cursor.value(1).ok()?;
-        *more = cursor.another(b'}').ok()?;
+        let name = validated(cursor.name())?;
+        let value = validated(cursor.value(1))?;
+        *more = validated(cursor.another(b'}'))?;
         Some((name, value))
     }
 }
@@ -172,10 +172,16 @@ impl<'a> Iterator for Elements<'a> {
         if !std::mem::take(more) {
             return None;
         }
-        let value = cursor.value(1).ok()?;
-        *more = cursor.another(b']').ok()?;
+        let value = validated(cursor.value(1))?;
+        *more = validated(cursor.another(b']'))?;
         Some(value)
     }
+}
+
+/// The result of reading a part of a [`Value`] again.
+fn validated<T>(read: Result<T, NotJson>) -> Option<T> {
+    debug_assert!(read.is_ok(), "a value is not JSON");
+    read.ok()
 }
 
 impl<'a> Items<'a> {
@@ -258,6 +264,7 @@ impl<'a> Cursor<'a> {
         let mut objects = 0u64;
         let mut inside = 0;
         loop {
+            debug_assert!(inside <= u64::BITS, "the nesting is deeper than its record");
             match self.peek().ok_or(NotJson)? {
                 b'"' => _ = self.quoted()?,
                 b'{' => {

@@ -147,7 +147,13 @@ impl UriTemplate {
                     if value.is_empty() {
                         return Err(FillError::Step);
                     }
-                    uri.push_str(&encode(value));
+                    let encoded = encode(value);
+                    debug_assert!(uri[start..].starts_with('/'), "a value could change the host");
+                    debug_assert!(
+                        !encoded.contains(['/', '\\', '?', '#']),
+                        "a value leaves its segment"
+                    );
+                    uri.push_str(&encoded);
                 }
             }
         }

@@ -73,7 +73,7 @@ impl<T> RouteTable<T> {
     /// [`Purpose::Route`](crate::route::expression::Purpose::Route).
     pub fn new(expression: Expression, mut routes: BTreeMap<RouteKey, T>) -> RouteTable<T> {
         let is_notification = |key: &RouteKey| RouteKey::NOTIFICATIONS.contains(&key.as_str());
-        RouteTable {
+        let table = RouteTable {
             notifications: routes.extract_if(.., |key, _| is_notification(key)).collect(),
             expression,
             connect: routes.remove(RouteKey::CONNECT),
@@ -81,7 +81,12 @@ impl<T> RouteTable<T> {
             default: routes.remove(RouteKey::DEFAULT),
             may_join: routes.remove(RouteKey::MAY_JOIN),
             routes,
-        }
+        };
+        debug_assert!(
+            table.routes.keys().all(|key| !key.as_str().starts_with('$')),
+            "a message could select a reserved route"
+        );
+        table
     }
 
     pub fn select(&self, message: &Message) -> Selected<'_, T> {

@@ -66,6 +66,7 @@ impl<'t> Evaluator<'t> {
     pub fn render(mut self, nodes: &'t [Node]) -> At<Rendered> {
         let (mut text, at) = (String::new(), Position { line: 1, column: 1 });
         self.block(&mut text, nodes, at)?;
+        debug_assert!(self.depth == 0 && self.loops.is_empty(), "the nesting is miscounted");
         let mut overrides = |kind| self.variables.overrides(&mut self.heap, kind);
         let mut overrides = |kind| overrides(kind).map_err(|why| RenderError { at, why });
         let (headers, query) = (overrides("header")?, overrides("querystring")?);

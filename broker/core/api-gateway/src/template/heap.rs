@@ -6,6 +6,8 @@
 //!
 //! Invariant: the work of building a string, or of copying or examining items, is charged in
 //! advance.
+//!
+//! Checked by `the_length_of_strings_is_limited` and `the_size_of_collections_is_limited`.
 
 use std::collections::BTreeMap;
 

@@ -13,6 +13,9 @@
 //! * No template can panic, run forever or use unlimited memory: see [`Limits`].
 //! * Rendering has no side effects and depends only on its arguments.
 //!
+//! Checked by `no_template_panics_or_runs_without_bound` and
+//! `no_statement_panics_or_runs_without_bound`.
+//!
 //! Not supported: `#parse`, `#include`, `#evaluate` and macros, which API Gateway also leaves in
 //! the text unchanged; lookaround and backreferences in regular expressions, which could take
 //! exponential time.

@@ -33,11 +33,16 @@ impl OrderedMap {
         self.places.insert(Text::clone(&key), self.next);
         self.entries.insert(self.next, (key, value));
         self.next += 1;
+        debug_assert_eq!(self.places.len(), self.entries.len(), "two keys share a place");
         None
     }
 
     pub fn remove(&mut self, key: &str) -> Option<Value> {
         let place = self.places.remove(key)?;
+        debug_assert!(
+            self.entries.get(&place).is_some_and(|(own, _)| **own == *key),
+            "a key has the place of another"
+        );
         self.entries.remove(&place).map(|(_, value)| value)
     }
 

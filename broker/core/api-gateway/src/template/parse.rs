@@ -110,6 +110,8 @@ impl<'a> Parser<'a> {
                 plain.push_str(&rest[length..=length]);
                 self.at += 1;
             }
+            debug_assert!(self.at > start, "the parser does not advance");
+            debug_assert!(self.depth > depth, "a block does not count as nesting");
         };
         end_text(&mut plain, &mut nodes);
         self.depth = depth;

@@ -94,6 +94,7 @@ impl KeyCache {
 
     /// `age_max` is how long the issuer allows the keys to be cached.
     pub fn on_fetched(&mut self, now: Instant, keys: KeySet, age_max: Duration) {
+        debug_assert!(self.is_fetching, "a fetch has bypassed the limit");
         self.is_fetching = false;
         self.held = Some(Held {
             keys: Arc::new(keys),
@@ -104,6 +105,7 @@ impl KeyCache {
     }
 
     pub fn on_failed(&mut self, now: Instant) {
+        debug_assert!(self.is_fetching, "a fetch has bypassed the limit");
         self.is_fetching = false;
         if let Some(held) = &mut self.held {
             held.stale_at = held.stale_at.max(now + RETRY_AFTER);

@@ -5,6 +5,9 @@
 //! * The algorithm must match the key. So `none` is rejected, and a public key is never used as an HMAC secret.
 //! * Only [`KeySet::of_secret`] makes a key for HMAC.
 //! * No content of a token is trusted before its signature is verified.
+//!
+//! Checked by `the_algorithm_must_match_the_key`, `symmetric_and_unsigned_tokens_are_rejected` and
+//! `changing_any_byte_invalidates_a_token`.
 
 mod claims;
 pub mod key_cache;

@@ -5,6 +5,9 @@
 //! * A matching `Deny` overrides every `Allow`. Without a matching `Allow`, access is denied.
 //! * A document with unsupported elements is rejected as a whole when it is parsed. Skipping
 //!   a `Deny` could grant access by mistake.
+//!
+//! Checked by `a_matching_deny_overrides_every_allow` and
+//! `invalid_and_unsupported_documents_are_rejected`.
 
 mod condition;
 mod read;

@@ -75,6 +75,7 @@ impl SharedBucket {
         if result.is_ok() {
             self.bucket.taken += TOKEN;
         }
+        debug_assert!(self.bucket.taken <= self.depth(throttle), "the bucket has lent too much");
         result
     }
 

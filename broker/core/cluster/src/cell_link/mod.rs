@@ -16,6 +16,8 @@
 //! * Calls with one order key are read in the order of their arrival, even if the earlier one was given up. For that, the other
 //!   side [rejects](may_read) old calls, and later ones wait until it would.
 //! * The link never says that a connection is gone.
+//!
+//! Checked by `each_call_ends_once_in_time_in_order_and_with_a_true_outcome`.
 
 mod queue;
 #[cfg(test)]
@@ -352,6 +354,11 @@ impl<Q: Clone, R> Link<Q, R> {
     }
 
     pub fn poll_timeout(&self) -> Option<Instant> {
+        debug_assert!(self.calls == 0 || self.late_at.is_some(), "calls wait without a deadline");
+        debug_assert!(
+            self.state != State::Down || !self.queue.may_have_next(),
+            "calls wait although the link is down"
+        );
         let patience = match self.state {
             State::Connecting { until } => Some(until),
             State::Up { .. } | State::Down => None,
@@ -464,6 +471,7 @@ impl<Q: Clone, R> Link<Q, R> {
 
     /// Closes a stream that is not the current one. Its calls still hold later ones back.
     fn give_up(&mut self, id: StreamId) {
+        debug_assert!(!self.is_current(id), "later calls could overtake those that are given up");
         let Some(stream) = self.streams.remove(&id) else { return };
         self.actions.push_back(Action::Close(id));
         let calls: Vec<_> = stream.unanswered.into_values().map(|sent| sent.call).collect();
@@ -492,6 +500,7 @@ impl<Q: Clone, R> Link<Q, R> {
         }
         let sent = self.streams.values().flat_map(|stream| stream.unanswered.values());
         let first = sent.map(|sent| sent.call.deadline).chain(self.queue.first_deadline()).min();
+        debug_assert_eq!(first.is_some(), self.calls > 0, "a call is lost, or has ended twice");
         self.late_at = first.map(|first| first.max(now + DEADLINE_RESOLUTION));
     }
 
@@ -505,6 +514,7 @@ impl<Q: Clone, R> Link<Q, R> {
     fn end(&mut self, call: Call<Q, R>) -> R {
         self.calls -= 1;
         self.bytes -= call.bytes;
+        debug_assert!(self.calls > 0 || self.bytes == 0, "an idle link counts bytes");
         call.responder
     }
 }
@@ -523,6 +533,12 @@ impl<Q: Clone, R> Stream<Q, R> {
     }
 
     fn send(&mut self, now: Instant, next: Numbered<Q, R>) -> Sent<Q> {
+        debug_assert!(
+            self.unanswered.last_key_value().is_none_or(|(_, last)| {
+                last.call.order_key != next.call.order_key || last.number < next.number
+            }),
+            "a call has overtaken one with the same order key"
+        );
         let sent = Sent {
             sequence: self.next_sequence,
             time_left: next.call.deadline - now,

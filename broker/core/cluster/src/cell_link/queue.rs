@@ -71,6 +71,7 @@ impl<Q, R> Queue<Q, R> {
 
     /// Undoes one [`Queue::hold`].
     pub(super) fn release(&mut self, order_key: u64) {
+        debug_assert!(self.holds.contains_key(&order_key), "an order key is released twice");
         let Some(hold) = self.holds.get_mut(&order_key) else { return };
         hold.unanswered -= 1;
         if hold.unanswered == 0 {

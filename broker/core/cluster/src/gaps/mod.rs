@@ -7,6 +7,8 @@
 //!
 //! * A publish that another cell has missed succeeds only after the changes from [`Gaps::poll_change`] are committed.
 //! * A stage keeps a mark until a report is confirmed that was taken after its last such publish.
+//!
+//! Checked by `each_accepted_publish_is_followed_by_a_reset_and_no_mark_stays`.
 
 pub mod marks;
 #[cfg(test)]
@@ -92,8 +94,10 @@ impl Gaps {
 
     pub fn on_confirmed(&mut self, Report { stage, .. }: Report) {
         let Some(gaps) = self.stages.get_mut(&stage) else { return };
+        debug_assert!(gaps.is_reporting, "a report ends twice");
         gaps.is_reporting = false;
         if gaps.untold == Missed::none() {
+            debug_assert_eq!(gaps.bytes, 0, "the mark is cleared before all names are reported");
             let run = gaps.run;
             self.stages.remove(&stage);
             self.change(run, stage, false);
@@ -102,6 +106,7 @@ impl Gaps {
 
     pub fn on_failed(&mut self, now: Instant, Report { stage, missed }: Report) {
         let Some(gaps) = self.stages.get_mut(&stage) else { return };
+        debug_assert!(gaps.is_reporting, "a report ends twice");
         gaps.is_reporting = false;
         gaps.paused_until = Some(now + REPORT_INTERVAL);
         gaps.add(missed);
@@ -164,6 +169,7 @@ impl OfStage {
             return None;
         }
         let missed = self.take_batch();
+        debug_assert!(missed != Missed::none(), "a stage without gaps has kept its mark");
         self.is_reporting = true;
         self.paused_until = (self.untold == Missed::none()).then_some(now + REPORT_INTERVAL);
         Some(missed)

@@ -117,6 +117,7 @@ impl CopiedMessages {
         let taken = self.unnumbered.remove(index)?;
         self.unnumbered_bytes -= taken.frame.bytes();
         if self.unnumbered.is_empty() {
+            debug_assert_eq!(self.unnumbered_bytes, 0, "an empty queue counts bytes");
             // Keeps idle copies small.
             self.unnumbered = VecDeque::new();
         }
@@ -191,6 +192,11 @@ impl CopiedMessages {
 
     /// This node continues the connection. If too many messages are unacknowledged, the buffer cannot be recovered.
     pub fn take_over(mut self, now: Instant, limits: ResendLimits) -> (ResendBuffer, Received) {
+        debug_assert_eq!(
+            self.unnumbered.iter().map(|message| message.frame.bytes()).sum::<usize>(),
+            self.unnumbered_bytes,
+            "the unnumbered messages are miscounted"
+        );
         let ended_at = self.ended_at.unwrap_or(now);
         let mut has_overflowed = self.dropped.iter().any(|(_, since)| is_recent(ended_at, *since));
         for Unnumbered { id, frame, expires_at, .. } in std::mem::take(&mut self.unnumbered) {

@@ -156,6 +156,8 @@ impl<T> Protection<T> {
     /// Chooses a standby. The caller then sends it `records`, which contain all that it must know. Returns the number of the
     /// first. The connection must be alone.
     pub fn begin(&mut self, standby: NodeRun, records: u64) -> u64 {
+        debug_assert!(self.is_alone(), "a copy begins while another standby may take over");
+        debug_assert!(self.held.is_empty(), "effects wait for a former standby");
         let first = self.sent + 1;
         self.sent += records;
         self.state = State::Copying { standby, first, last: None };
@@ -192,6 +194,7 @@ impl<T> Protection<T> {
         if self.held.is_empty() && (is_known || self.is_alone()) {
             return Some(effect);
         }
+        debug_assert!(!is_known && !self.is_alone(), "earlier effects wait for nothing");
         self.held.push_back((self.sent, effect));
         None
     }
@@ -230,6 +233,7 @@ impl<T> Protection<T> {
         if self.standby() != Some(by) {
             return Next::nothing();
         }
+        debug_assert!(record <= self.sent, "a record is confirmed before it is sent");
         self.confirmed = self.confirmed.max(record);
         let known = self.held.partition_point(|(needed, _)| *needed <= self.confirmed);
         let effects = self.held.drain(..known).map(|(_, effect)| effect).collect();

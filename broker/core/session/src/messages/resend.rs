@@ -93,6 +93,7 @@ impl ResendBuffer {
         frame: SharedFrame,
         expires_at: Option<Instant>,
     ) {
+        debug_assert!(!self.has_overflowed, "a message follows one that did not fit");
         self.last = number;
         self.bytes += frame.bytes();
         self.unacknowledged.push_back(Unacknowledged { sequence_id: number, frame, expires_at });
@@ -113,6 +114,7 @@ impl ResendBuffer {
             self.unacknowledged.pop_front();
         }
         if self.unacknowledged.is_empty() {
+            debug_assert_eq!(self.bytes, 0, "an empty buffer counts bytes");
             // An idle connection should use no more memory than one that never received a message.
             self.unacknowledged = VecDeque::new();
         }
@@ -175,6 +177,7 @@ impl ResendBuffer {
             }
             !is_expired
         });
+        debug_assert!(!self.is_empty() || self.bytes == 0, "an empty buffer counts bytes");
     }
 }
 

@@ -71,6 +71,7 @@ impl Budgets {
             account.budget.bytes_max.store(bytes_max as u64, Relaxed);
         }
         self.common.bytes_max.store(self.bytes_max - granted as u64, Relaxed);
+        self.debug_assert_balanced(&accounts);
     }
 
     /// Returns the API's budget if this growth has nearly filled it.
@@ -99,12 +100,39 @@ impl Budgets {
     /// The memory of each API. One without histories and without a share is listed for the last time.
     pub(super) fn report(&self) -> BytesByApi {
         let mut report = BytesByApi::new();
-        self.accounts.write().retain(|api, account| {
+        let mut accounts = self.accounts.write();
+        accounts.retain(|api, account| {
             let bytes = account.used.all.load(Relaxed);
             report.insert(api.clone(), bytes);
             bytes > 0 || account.budget.api.is_some()
         });
+        self.debug_assert_balanced(&accounts);
         report
+    }
+
+    /// The caller holds the write lock, so no charge is in progress.
+    fn debug_assert_balanced(&self, accounts: &BTreeMap<Arc<str>, Account>) {
+        if !cfg!(debug_assertions) {
+            return;
+        }
+        let mut granted = self.common.bytes_max.load(Relaxed);
+        debug_assert!(granted >= self.bytes_max / 10, "the common budget is too small");
+        let mut common_bytes = 0_u64;
+        for Account { used, budget } in accounts.values() {
+            let bytes = used.all.load(Relaxed);
+            if budget.api.is_some() {
+                granted += budget.bytes_max.load(Relaxed);
+                debug_assert_eq!(budget.used.all.load(Relaxed), bytes, "a share is miscounted");
+            } else {
+                common_bytes = common_bytes.wrapping_add(bytes);
+            }
+        }
+        debug_assert!(granted <= self.bytes_max, "the budgets exceed the node's limit");
+        debug_assert_eq!(
+            self.common.used.all.load(Relaxed),
+            common_bytes,
+            "the common budget is miscounted"
+        );
     }
 
     fn new_account(&self) -> Account {

@@ -11,6 +11,8 @@
 //!
 //! * Only a client's acknowledgement makes a receipt. It stays true for ever, so any node may keep it or pass it on.
 //! * A receipt can be lost. Then the publisher is told that the arrival is not known.
+//!
+//! Checked by the simulation's `turn_arrivals`, because they span nodes.
 
 mod kept;
 
@@ -178,6 +180,10 @@ impl<H: Host> Receipts<H> {
 
     /// The positions are of one history.
     fn send(&self, to: NodeRun, positions: &[Position]) {
+        debug_assert!(
+            positions.iter().all(|position| position.topic == positions[0].topic),
+            "a receipt goes to the keeper of another history"
+        );
         let all = positions.iter().map(|position| (*position).into()).collect();
         let rpc = Rpc::Receipts(Positions { all });
         self.peers.call(to, positions[0].topic.0, rpc, CHANGE_TIMEOUT, drop);

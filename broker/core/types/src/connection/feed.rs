@@ -66,6 +66,7 @@ impl<T> Feed<T> {
             self.bytes -= next.bytes;
             taken.push((next.lost_before, next.item));
         }
+        debug_assert!(!self.is_empty() || self.bytes == 0, "an empty feed counts bytes");
         taken
     }
 
@@ -79,6 +80,8 @@ impl<T> Feed<T> {
     }
 
     fn wait(&mut self, item: T, bytes: usize) {
+        debug_assert!(!self.is_over, "an item follows the final one");
+        debug_assert!(self.waiting.len() <= Self::ITEMS_MAX, "the feed exceeds its limit");
         let lost_before = std::mem::take(&mut self.lost);
         self.bytes += bytes;
         self.waiting.push_back(Waiting { item, bytes, lost_before });

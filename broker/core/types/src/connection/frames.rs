@@ -120,7 +120,9 @@ impl FrameReader {
         let mut new = Unfinished::default();
         let unfinished = self.unfinished.as_deref_mut().unwrap_or(&mut new);
         let incoming = unfinished.read(limits, bytes, decompress)?;
+        debug_assert!(incoming.is_some() || bytes.is_empty(), "the reader waits with unread bytes");
         if unfinished.is_empty() {
+            debug_assert!(unfinished.control.is_empty(), "a part of a control frame is dropped");
             self.unfinished = None;
         } else {
             self.unfinished.get_or_insert_with(|| Box::new(new));
@@ -425,6 +427,7 @@ fn check_length(
 fn unmask(payload: &mut Vec<u8>, part: &[u8], mask: [u8; 4]) {
     let start = payload.len();
     payload.extend_from_slice(part);
+    debug_assert!(payload.capacity() <= 2 * payload.len() + 8, "memory is reserved in advance");
     let (words, rest) = payload[start..].as_chunks_mut::<4>();
     for word in words {
         *word = (u32::from_ne_bytes(*word) ^ u32::from_ne_bytes(mask)).to_ne_bytes();

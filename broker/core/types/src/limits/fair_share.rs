@@ -80,6 +80,7 @@ impl FairShare {
         let max = self.per_address_max.unwrap_or(u64::MAX);
         let is_within_max = networks.clone().take(1).all(|network| held(network) < max);
         if !is_within_share || !is_within_max {
+            debug_assert!(max == 0 || held(widest_network(address)) > 0, "a first slot is denied");
             return Err(TooManyOfAddress);
         }
         for network in networks {
@@ -90,8 +91,10 @@ impl FairShare {
 
     /// Releases a slot that was taken for, or attributed to, this address.
     pub fn release(&mut self, address: Option<IpAddr>) {
+        debug_assert!(self.taken > 0, "a slot is released twice");
         self.taken = self.taken.saturating_sub(1);
         for network in address.into_iter().flat_map(networks) {
+            debug_assert!(self.by_network.contains_key(&network), "the address holds no slot");
             if let Some(held) = self.by_network.get_mut(&network) {
                 *held -= 1;
                 if *held == 0 {
@@ -99,6 +102,7 @@ impl FairShare {
                 }
             }
         }
+        debug_assert!(self.by_network.len() as u64 <= 2 * self.taken, "a network has no slot");
     }
 }
 

@@ -117,6 +117,7 @@ impl<const N: usize, V> KeyTable<N, V> {
             (0..excess).for_each(|_| table.drop_oldest());
             dropped += excess;
         }
+        debug_assert!(!table.entries.is_empty(), "a table without keys holds memory");
         if dropped > 0 {
             budget.on_dropped(kind, dropped);
         }
@@ -162,6 +163,7 @@ impl<const N: usize, V> Table<N, V> {
         if let Ok(number) = index.find_entry(hash(&key), |number| *number == *first) {
             number.remove();
         }
+        debug_assert_eq!(index.len(), entries.len(), "a dropped key stays in the index");
         *first = first.wrapping_add(1);
         if entries.len() < entries.capacity() / 2 {
             entries.shrink_to_fit();

@@ -10,6 +10,9 @@
 //!
 //! * A connection joins before it changes or leaves, and leaves before it joins again.
 //! * A connection that moves to another node neither leaves nor joins.
+//!
+//! Checked by `connections_join_and_leave_in_turn`, and across nodes by the simulation's
+//! `on_member_event`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -308,6 +311,10 @@ impl MemberView {
         cause: Cause,
     ) -> Option<MemberEvent> {
         let claims = &mut self.connections.get_mut(&id)?.claims;
+        debug_assert!(
+            claims.len() == 1 || self.doubts.contains_key(&id),
+            "claims are not reviewed"
+        );
         claims.remove(claims.iter().position(|claim| claim.run == run)?);
         self.doubts.insert(id, Doubt::new(facts.now, cause));
         self.settle(facts, id)
@@ -336,6 +343,7 @@ impl MemberView {
             self.connections.remove(&id);
             self.doubts.remove(&id);
         }
+        debug_assert!(self.doubts.len() <= self.connections.len(), "a doubt has no connection");
         match (before, shown) {
             (None, shown) => shown.map(MemberEvent::Joined),
             (Some(before), None) => Some(MemberEvent::Left(before)),

@@ -19,6 +19,9 @@
 //! * Only `eq`, `ne` and `in` find null. Other comparisons of null are false, as are functions of null that return true
 //!   or false. All other functions of null are null.
 //! * Nesting is limited, so neither parsing nor matching can exhaust the stack.
+//!
+//! Checked by `a_filter_matches_exactly_if_its_negation_does_not`, `only_equality_finds_null` and
+//! `hostile_nesting_is_rejected_before_the_stack_is_exhausted`.
 
 mod evaluate;
 mod parse;
