@@ -84,6 +84,8 @@ it('10,000 keys reach clients of all speeds while each node is killed, and no va
     await addReader([30, Infinity, 100][node]);
     await cluster.restart(node);
     await until(() => cluster.isReady(node));
+    // A slow reader may still be reading from the killed node. `away` needs a socket that reaches the connection.
+    await readers[node].user.client.request('mirror', 'alive', { repeat: true, timeoutMs: 60_000 });
     await readers[node].user.away();
     readers[random(readers.length)].user.proxy.cut();
     await sleep(2500);
