@@ -6,6 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { countOf, it } from './support/cases.js';
 import { startCluster, tokenOf } from './support/cluster.js';
+import { recordFaults } from './support/faults.js';
 import { range, seeded, startUser, until } from './support/user.js';
 
 const ROUNDS = Number(process.env.ENDINGS ?? countOf({ full: 300, quick: 100 }));
@@ -20,7 +21,7 @@ const newGroup = () => `kept-${groups++}`;
 async function startMember(t, options) {
   const removed = [];
   const user = await startUser(t, cluster, { onRemoved: (group) => removed.push(group), ...options });
-  return Object.assign(user, { removed });
+  return Object.assign(user, { removed, begins: [performance.now()] });
 }
 
 async function restart(node) {
@@ -77,18 +78,35 @@ describe('a client', () => {
 it('no end hides a missed message, while nodes are killed, frozen and drained and sockets are cut', async (t) => {
   const seen = {};
   const faults = { kill: 0, freeze: 0, drain: 0 };
+  const disturbances = recordFaults(t);
   let rounds = 0;
+  let roundsWithoutExcuse = 0;
   let hasFailed = false;
   const goesOn = () => !hasFailed && (rounds < ROUNDS || Object.values(faults).includes(0));
   const reconnections = (user) => user.resets.filter((reset) => reset === 'reconnected').length;
+
+  function mayCut(user) {
+    if (random(4)) return;
+    user.proxy.cut();
+    user.wasCut = true;
+  }
+
+  /** Whether something has happened that allows a reset or a new connection. */
+  function mayLose(kind, user) {
+    // After these two ends, a client that was away cannot catch up.
+    if (user.wasCut && ['leave', 'final close'].includes(kind)) return true;
+    // The token's group is as old as the client. Otherwise, the round before has shown that the connection works.
+    const isOfToken = ['final close', 'close', 'expiry'].includes(kind);
+    return disturbances.anySince(user.begins.at(isOfToken ? 0 : -2));
+  }
 
   /** `end` returns a function that tells whether the client has seen the end. */
   async function round(kind, user, group, end) {
     const before = user.connections;
     const isNew = () => reconnections(user) > before;
-    if (!random(4)) user.proxy.cut();
+    mayCut(user);
     const { reached } = await insist('Publish', { group }, { text: group });
-    if (!random(4)) user.proxy.cut();
+    mayCut(user);
     const hasEnded = await end();
     await until(() => hasEnded() || isNew());
     // The library passes nothing on after the client's own leave.
@@ -105,11 +123,17 @@ it('no end hides a missed message, while nodes are killed, frozen and drained an
     if (kind === 'final close') await until(() => !!findOutcome()).catch(() => {});
     const outcome = findOutcome();
     assert(outcome, `${kind}: ${user.name} lacks the message of ${group}, and is not told. It got:\n${user.received.slice(-8).join('\n')}`);
+    if (!mayLose(kind, user)) {
+      assert(outcome === 'message' && !outcomes().reset, `${kind}: no fault explains ${JSON.stringify(outcomes())} for ${group}. ${user.name} got:\n${user.received.slice(-8).join('\n')}`);
+      roundsWithoutExcuse++;
+    }
     seen[`${kind}: ${outcome}`] = (seen[`${kind}: ${outcome}`] ?? 0) + 1;
     rounds++;
   }
 
   async function begin(user) {
+    user.begins.push(performance.now());
+    user.wasCut = false;
     await user.open();
     user.connections = reconnections(user);
   }
@@ -167,16 +191,18 @@ it('no end hides a missed message, while nodes are killed, frozen and drained an
       await sleep(2000 + random(4000));
       const fault = Object.keys(faults)[count % 3];
       const node = fault === 'drain' ? [...restarted][random(restarted.size)] : random(NODES.length);
-      if (fault === 'freeze') {
-        cluster.kill(node, 'SIGSTOP');
-        await sleep(600 + random(6000));
-        cluster.kill(node, 'SIGCONT');
-        await until(() => cluster.isReady(node));
-      } else {
-        await (fault === 'kill' ? cluster.kill(node) : cluster.drain(node));
-        await restart(node);
-        restarted.add(node);
-      }
+      await disturbances.during(async () => {
+        if (fault === 'freeze') {
+          cluster.kill(node, 'SIGSTOP');
+          await sleep(600 + random(6000));
+          cluster.kill(node, 'SIGCONT');
+          await until(() => cluster.isReady(node));
+        } else {
+          await (fault === 'kill' ? cluster.kill(node) : cluster.drain(node));
+          await restart(node);
+          restarted.add(node);
+        }
+      });
       faults[fault]++;
     }
   }
@@ -189,7 +215,7 @@ it('no end hides a missed message, while nodes are killed, frozen and drained an
     while (goesOn()) await live();
   });
   await Promise.all([disturb(), ...lives].map((work) => work.catch(stop)));
-  t.diagnostic(JSON.stringify({ rounds, faults, ...Object.fromEntries(Object.entries(seen).sort()) }));
+  t.diagnostic(JSON.stringify({ rounds, roundsWithoutExcuse, faults, ...Object.fromEntries(Object.entries(seen).sort()) }));
   await until(cluster.hasTwoCopies);
   const delivered = Object.entries(seen).filter(([name]) => name.endsWith('message'));
   assert.equal(delivered.length, 6, 'each kind of end has delivered messages');
