@@ -1,4 +1,5 @@
-//! Keeps the files of failed tests in `target/PROFILE/failures`. CI uploads that folder.
+//! Fails a test whose node has panicked, and keeps the files of failed tests in
+//! `target/PROFILE/failures`. CI uploads that folder.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,6 +16,20 @@ pub fn folder() -> PathBuf {
     // GitHub rejects artifacts with a colon in a path.
     let test = std::thread::current().name().unwrap_or("unnamed").replace("::", ".");
     build_folder().join("failures").join(test)
+}
+
+/// Fails the test if a log reports a panic. A node survives the panic of a task, so nothing else
+/// may show it. If the test has failed already, this only prints the panic.
+pub fn assert_no_panic(source: &str, log: &str) {
+    // sled panics on some damaged files, and the store handles that as an error.
+    let is_panic = |line: &str| line.contains(" panicked at ") && !line.contains("/sled-");
+    let report: Vec<_> = log.lines().skip_while(|line| !is_panic(line)).take(30).collect();
+    if report.is_empty() {
+        return;
+    }
+    let message = format!("a node has panicked, says {source}:\n{}", report.join("\n"));
+    assert!(std::thread::panicking(), "{message}");
+    eprintln!("{message}");
 }
 
 impl TestFolder {

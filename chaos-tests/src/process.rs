@@ -1,15 +1,19 @@
 //! A node's process.
 
 use std::collections::HashMap;
+use std::io::Read as _;
 use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
+use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::{ExitStatus, Output, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 
+use crate::failures::assert_no_panic;
 use crate::{eventually, within};
 
 /// The binary under test: `POSTHORN_UNDER_TEST`, or the one next to this executable, or in the folder above if this is a test.
@@ -53,7 +57,8 @@ impl From<Vec<(String, String)>> for Launch {
     }
 }
 
-/// A running `posthorn serve`. Dropping it kills the process.
+/// A running `posthorn serve`. Dropping it kills the process, and fails the test if the node has
+/// logged a panic.
 pub struct Process {
     child: Child,
     /// The node shuts down when this is closed.
@@ -115,6 +120,7 @@ impl Process {
         let _stdin = child.stdin.take();
         let status =
             within("the node to exit", child.wait()).await.expect("the process can be awaited");
+        check_log(&log);
         (status.code(), std::fs::read_to_string(&log).expect("the log can be read"))
     }
 
@@ -198,18 +204,58 @@ impl Drop for Process {
         if std::thread::panicking() {
             eprintln!("---- {}\n{}", self.log.display(), tail(&self.log));
         }
+        check_log(&self.log);
+    }
+}
+
+/// A running `posthorn dev`. Dropping it kills the process, and fails the test if a node has
+/// logged a panic. A test that takes its standard error must check that itself.
+pub struct Dev(Child);
+
+impl Dev {
+    /// Waits until it and its nodes have exited. The standard output is not kept.
+    pub async fn wait_with_output(mut self) -> std::io::Result<Output> {
+        let mut stderr = Vec::new();
+        self.stderr.take().expect("stderr is piped").read_to_end(&mut stderr).await?;
+        assert_no_panic("posthorn dev", &String::from_utf8_lossy(&stderr));
+        Ok(Output { status: self.wait().await?, stdout: Vec::new(), stderr })
+    }
+}
+
+impl Deref for Dev {
+    type Target = Child;
+
+    fn deref(&self) -> &Child {
+        &self.0
+    }
+}
+
+impl DerefMut for Dev {
+    fn deref_mut(&mut self) -> &mut Child {
+        &mut self.0
+    }
+}
+
+impl Drop for Dev {
+    fn drop(&mut self) {
+        let Some(stderr) = &self.stderr else { return };
+        let pipe = stderr.as_fd().try_clone_to_owned().expect("a pipe can be duplicated");
+        let mut log = Vec::new();
+        // The pipe does not block, so reading ends with an error while the nodes run.
+        let _ = std::fs::File::from(pipe).read_to_end(&mut log);
+        assert_no_panic("posthorn dev", &String::from_utf8_lossy(&log));
     }
 }
 
 /// Starts `posthorn dev`. Returns the process, and its first line of output.
-pub async fn spawn_dev(mut command: Command) -> (Child, String) {
+pub async fn spawn_dev(mut command: Command) -> (Dev, String) {
     crate::processors::share();
     let spawned = command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn();
     let mut child = spawned.expect("the binary can be started");
     let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
     let line = within("the cluster to be ready", lines.next_line()).await;
     tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
-    (child, line.ok().flatten().expect("the cluster prints a line"))
+    (Dev(child), line.ok().flatten().expect("the cluster prints a line"))
 }
 
 fn spawn(config: &Path, launch: &Launch) -> (Child, PathBuf) {
@@ -252,6 +298,14 @@ fn command_of(launch: &Launch) -> Command {
     let mut command = Command::new(first);
     command.args(words).arg(binary);
     command
+}
+
+fn check_log(log: &Path) {
+    // Reading a pipe could block.
+    if log.is_file() {
+        let bytes = std::fs::read(log).unwrap_or_default();
+        assert_no_panic(&log.display().to_string(), &String::from_utf8_lossy(&bytes));
+    }
 }
 
 fn tail(log: &Path) -> String {

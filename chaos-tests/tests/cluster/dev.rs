@@ -10,7 +10,7 @@ use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::own_ip;
 use posthorn_chaos::lambda::Lambda;
 use posthorn_chaos::management::Management;
-use posthorn_chaos::process::{binary, spawn_dev};
+use posthorn_chaos::process::{Dev, binary, spawn_dev};
 use posthorn_chaos::within;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -192,7 +192,7 @@ async fn a_plain_client_is_suggested_only_where_it_can_connect() {
 }
 
 /// A cluster that has reported that it is ready.
-async fn start() -> Child {
+async fn start() -> Dev {
     let mut command = Command::new(binary());
     command.args(["dev", "--ip", &own_ip().to_string()]);
     let (child, line) = spawn_dev(command).await;

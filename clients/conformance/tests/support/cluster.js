@@ -121,7 +121,8 @@ export async function startCluster(nodes = 1, edit = (api) => api, binary = proc
       const config = processOf(node).line.split('\0').find((word) => word.endsWith('.yaml'));
       writeFileSync(config, edit(readFileSync(config, 'utf8')));
       const child = spawn(binary, ['serve', '--config', config], { stdio: ['ignore', 'ignore', 'pipe'] });
-      Promise.all([once(child, 'exit'), text(child.stderr)]).then(([[code], log]) => {
+      child.stderr.on('data', (chunk) => (log += chunk));
+      child.on('close', (code) => {
         if (code) console.error(`node ${node} has exited with ${code}: ${log.slice(-2000)}`);
       });
       restarted.push(child);
@@ -135,11 +136,14 @@ export async function startCluster(nodes = 1, edit = (api) => api, binary = proc
       await exited;
       server.close().closeAllConnections();
       rmSync(folder, { recursive: true, maxRetries: 5 });
+      // A node survives the panic of a task, so no case may have noticed it.
+      const panic = log.match(/ panicked at (?!.*\/sled-).*\n.*/);
+      assert(!panic, `a node has${panic}`);
     },
   };
 }
 
-/** A killed node locks its data directory until its last thread has ended. */
+/** A killed node keeps its ports until its last thread has ended. A successor that finds them in use exits. */
 function hasEnded(pid) {
   try {
     return readdirSync(`/proc/${pid}/task`).length === 1 && readFileSync(`/proc/${pid}/stat`, 'utf8').includes(') Z ');
