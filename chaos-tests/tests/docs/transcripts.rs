@@ -3,6 +3,7 @@
 //! In a terminal block, `$ ` marks a command, `> ` input for the running program, and `^C` an
 //! interrupt. All other lines are expected output. `…` matches any text, and on a line of its own
 //! any lines. A connection ID stands for the actual one, and for the same one each time.
+//! Warnings that only show a busy machine are ignored.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
-use posthorn_chaos::failures::TestFolder;
+use posthorn_chaos::failures::{TestFolder, assert_no_panic};
 use posthorn_chaos::process::binary;
 use posthorn_chaos::{eventually, within};
 use posthorn_core::ids::ConnectionId;
@@ -84,6 +85,15 @@ async fn play(path: &str, place: u32) {
 const EXAMPLE: &str = "cargo run -p posthorn-chaos --example backend --";
 /// How pages call the binary before it is in the `PATH`.
 const BUILT: [&str; 2] = ["cargo run -p posthorn --", "target/debug/posthorn"];
+
+/// Nodes log these warnings when they or their peers get no CPU time for a moment.
+const STALL_WARNINGS: [&str; 5] = [
+    "the link from a peer is broken",
+    "no longer using a third node",
+    "cannot connect to a peer",
+    "paused: no leader has renewed the lease",
+    "overloaded: slowing publishers",
+];
 
 struct Stage {
     terminals: BTreeMap<String, Terminal>,
@@ -245,7 +255,7 @@ impl Terminal {
         let found = eventually(&what, || async {
             let printed = self.printed.lock();
             let fresh = printed.iter().enumerate().skip(self.read);
-            let mut fresh = fresh.filter(|(_, printed)| !printed.is_empty());
+            let mut fresh = fresh.filter(|(_, printed)| !is_ignored(printed));
             let fits = |(number, printed): (usize, &String)| {
                 let printed = printed.replace(address, "127.0.0.1");
                 Some((number, ids_of(line, &printed, ids)?))
@@ -269,10 +279,23 @@ impl Drop for Terminal {
         for child in children(&self.shell) {
             let _ = kill(child, Signal::SIGKILL);
         }
+        let printed = self.printed.lock().join("\n");
         if std::thread::panicking() {
-            eprintln!("---- a terminal\n{}", self.printed.lock().join("\n"));
+            eprintln!("---- a terminal\n{printed}");
         }
+        assert_no_panic("a terminal", &printed);
     }
+}
+
+fn is_ignored(line: &str) -> bool {
+    let is_about_stall = STALL_WARNINGS.iter().any(|warning| line.contains(warning));
+    line.is_empty() || (line.contains(" WARN ") && is_about_stall)
+}
+
+#[test]
+fn only_warnings_about_stalls_are_ignored() {
+    assert!(is_ignored("… WARN posthorn::fabric::socket: the link from a peer is broken; using"));
+    assert!(!is_ignored("… WARN posthorn::tls::files: every user can read this private key"));
 }
 
 /// Replaces the page's addresses and IDs in input by the actual ones.
