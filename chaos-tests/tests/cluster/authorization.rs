@@ -36,6 +36,19 @@ fn header<'a>(event: &'a Value, name: &str) -> &'a Value {
     headers.find(|(other, _)| other.eq_ignore_ascii_case(name)).unwrap().1
 }
 
+/// An expired token opens a connection, which lasts until the end of the leeway of 5 s.
+async fn assert_expires_after_leeway(cluster: &Cluster, key: &SigningKey) {
+    let mut client = eventually("a handshake within the leeway", || async {
+        let expiry = now_s() - 2;
+        let bearer = format!("Bearer {}", key.token(&claims(json!({ "exp": expiry }))));
+        let opened = cluster.handshake("/dev", &[("authorization", &bearer)]).await.ok();
+        assert!(opened.is_some() || now_s() >= expiry + 5, "rejected within the leeway");
+        opened.map(|(client, _)| client)
+    })
+    .await;
+    assert_eq!(client.closed().await, (1008, "Token expired".to_owned()));
+}
+
 /// One node with one API that requires tokens and sends every event to a backend.
 async fn with_tokens(backend: &Backend, keys: &str) -> Cluster {
     with_changed_tokens(backend, keys, |apis| apis).await
@@ -150,11 +163,7 @@ async fn a_valid_token_is_accepted_and_its_claims_reach_the_backend() {
         ("algorithm is not accepted", format!("eyJhbGciOiJub25lIn0.{payload}."), 401),
     ];
     assert_refused(&cluster, &refused).await;
-    let in_leeway = format!("Bearer {}", not(json!({ "exp": now_s() - 2 })));
-    assert_eq!(status_of(&cluster, "/dev", &[("authorization", &in_leeway)]).await, 101);
-    let short = format!("Bearer {}", not(json!({ "exp": now_s() - 3 })));
-    let (mut client, _) = cluster.handshake("/dev", &[("authorization", &short)]).await.unwrap();
-    assert_eq!(client.closed().await, (1008, "Token expired".to_owned()), "after the leeway");
+    assert_expires_after_leeway(&cluster, &key).await;
     let long = format!("Bearer {}", "a".repeat(9000));
     assert_eq!(status_of(&cluster, "/dev", &[("authorization", &long)]).await, 401);
     let refused = cluster.handshake("/dev", &[]).await.err().unwrap();

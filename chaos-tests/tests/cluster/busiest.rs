@@ -43,7 +43,10 @@ async fn a_user_who_floods_through_many_connections_and_nodes_is_found() {
             send(&mut bulky, 1, 30_000).await;
             let [connections, users, addresses, by_bytes] = lists.map(|words| top(&api, words));
             let all: [_; 4] = tokio::join!(connections, users, addresses, by_bytes).into();
-            if names(&all[1], "user") == ["eve", "ann", "ben"] && all[0][0]["user"] == "ann" {
+            let is_ordered =
+                names(&all[1], "user") == ["eve", "ann", "ben"] && all[0][0]["user"] == "ann";
+            // After a slow round, the traffic of the first flooders has faded.
+            if is_ordered && all[1..3].iter().all(|rows| rows[0]["connections"] == 112) {
                 break all;
             }
         }

@@ -63,7 +63,7 @@ fn principals() -> String {
 
 async fn start(nodes: usize, disconnect: &str, api: &str, more: &str) -> Cluster {
     let settings = format!("api: {{ listen: \"{{ip}}:0\"{api} }}\n{more}{}", principals());
-    let builder = Cluster::of(nodes).apis(apis(disconnect)).settings(settings);
+    let builder = Cluster::of(nodes).steady().apis(apis(disconnect)).settings(settings);
     builder.file("secret", format!("{SECRET}\n")).start().await
 }
 

@@ -38,7 +38,9 @@ async fn an_unanswered_disconnect_is_given_up_and_counted() {
     })
     .await;
     let apis = backend_api(&backend.url());
-    let cluster = Cluster::of(1).apis(apis).cluster_keys(SHORT_RETRIES).start().await;
+    // Even a slow first call must fail within this time, or it is not repeated.
+    let retries = "  disconnect_retry_max_s: 3\n";
+    let cluster = Cluster::of(1).apis(apis).cluster_keys(retries).start().await;
     cluster.client(0).await.close().await;
     cluster.await_metric(0, "posthorn_disconnects_given_up_total", 1.0).await;
     cluster.await_metric(0, "posthorn_directory_entries", 0.0).await;

@@ -32,7 +32,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_has_not_joined_can_only_ask_to_join() {
-    let mut cluster = Cluster::of(4).voters(3).prepare();
+    let mut cluster = Cluster::of(4).voters(3).steady().prepare();
     cluster.bring_up(0..3).await;
     let mut client = cluster.client(0).await;
     let connection_id: Bytes = URL_SAFE_NO_PAD.decode(client.id().await).unwrap().into();

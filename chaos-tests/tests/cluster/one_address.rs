@@ -22,7 +22,13 @@ async fn start(nodes: usize, apis: String, edge: &str) -> Cluster {
          permissions: ['dev/dev/*']\n    token_sha256: [{hash}]\n    \
          access_keys: [{{ access_key_id: {KEY}, secret_access_key_file: secret }}]\n"
     );
-    Cluster::of(nodes).apis(apis).settings(settings).file("secret", "a secret").start().await
+    Cluster::of(nodes)
+        .steady()
+        .apis(apis)
+        .settings(settings)
+        .file("secret", "a secret")
+        .start()
+        .await
 }
 
 fn post(id: &str, headers: &str, body: &str) -> Vec<u8> {

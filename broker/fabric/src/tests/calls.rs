@@ -121,6 +121,8 @@ async fn an_upload_that_is_not_read_stops_at_the_flow_control_window() {
     const PIECE: usize = 256 * 1024;
     let town = Town::new();
     let (one, two) = (town.start(1), town.start(2));
+    // The handshake must not count against the short time limit.
+    one.call(&two.peer(), ECHO, "").await.unwrap();
     let mut upload = open_upload(&one, &two.peer(), WAIT, Duration::from_millis(300)).await;
     let mut taken = 0;
     while within(upload.write(Bytes::from(vec![7; PIECE]))).await.is_ok() {

@@ -119,7 +119,8 @@ async fn an_invalid_introduction_is_rejected_with_a_reason() {
 async fn a_peer_that_does_not_introduce_itself_is_disconnected() {
     let town = Town::new();
     let mut settings = town.settings(2);
-    settings.dial_timeout = Duration::from_millis(300);
+    // Two handshakes must fit into this time.
+    settings.dial_timeout = Duration::from_secs(3);
     settings.limits.handshakes_max = 1;
     let two = Node::start(settings);
     let tls_identity = town.authority.node(NodeId(1)).unwrap();
