@@ -1,11 +1,16 @@
-//! A WebSocket client.
+//! A WebSocket client. Like a browser, it receives messages and answers Pings whatever the test
+//! does meanwhile. [`Client::stop_reading`] makes it a slow client.
 
+mod frames;
+
+use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::pin::Pin;
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use rustls::ClientConfig;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async};
@@ -13,11 +18,12 @@ use tungstenite::client::IntoClientRequest as _;
 use tungstenite::http::{HeaderMap, Uri};
 use tungstenite::{Error, Message};
 
+pub use self::frames::Frames;
 use crate::certificates::dial;
 use crate::within;
 
 pub struct Client<S = MaybeTlsStream<TcpStream>> {
-    socket: WebSocketStream<S>,
+    frames: Frames<S>,
 }
 
 /// The response to a rejected handshake.
@@ -32,7 +38,7 @@ pub struct Refused {
 impl Client {
     pub async fn connect(url: &str) -> Result<Client, Error> {
         let (socket, _) = within("a response to the handshake", connect_async(url)).await?;
-        Ok(Client { socket })
+        Ok(Client::from(socket))
     }
 
     /// Connects with additional headers, and returns the headers of the response.
@@ -46,7 +52,7 @@ impl Client {
         }
         let answer = within("a response to the handshake", connect_async(request)).await;
         match answer {
-            Ok((socket, response)) => Ok((Client { socket }, response.headers().clone())),
+            Ok((socket, response)) => Ok((Client::from(socket), response.headers().clone())),
             Err(Error::Http(response)) => {
                 let (head, body) = response.into_parts();
                 let body = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
@@ -66,7 +72,7 @@ impl Client {
         let stream = MaybeTlsStream::Plain(stream);
         let opened = Box::pin(tokio_tungstenite::client_async(url, stream));
         let (socket, _) = within("a response to the handshake", opened).await?;
-        Ok(Client { socket })
+        Ok(Client::from(socket))
     }
 }
 
@@ -81,17 +87,22 @@ impl Client<TlsStream<TcpStream>> {
         let stream = dial(address, uri.host().expect("a host"), config).await?;
         let opened = Box::pin(tokio_tungstenite::client_async(url, stream));
         let (socket, _) = within("a response to the handshake", opened).await?;
-        Ok(Client { socket })
+        Ok(Client::from(socket))
     }
 }
 
-impl<S> From<WebSocketStream<S>> for Client<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> From<WebSocketStream<S>> for Client<S> {
     fn from(socket: WebSocketStream<S>) -> Client<S> {
-        Client { socket }
+        Client { frames: Frames::read_ahead(socket) }
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
+    /// From now on, the client reads and answers Pings only while the test waits for a message.
+    pub fn stop_reading(&mut self) {
+        self.frames.stop_reading();
+    }
+
     /// Asks the node for the client's connection ID. The API must have the route `whoami`.
     pub async fn id(&mut self) -> String {
         self.send(r#"{"action":"whoami"}"#).await;
@@ -103,7 +114,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     pub async fn send_message(&mut self, message: Message) {
-        self.socket.send(message).await.expect("the connection is open");
+        let sent = self.frames.send(message).await;
+        // The test cannot know of an end that it has not read yet.
+        if !self.frames.has_unread() {
+            sent.expect("the connection is open");
+        }
     }
 
     /// The next message that is not a Ping or a Pong.
@@ -111,7 +126,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         // Pings do not extend the time, or a test could wait forever.
         within("a message", async {
             loop {
-                match self.socket.next().await {
+                match self.frames.next().await {
                     Some(Ok(Message::Ping(_) | Message::Pong(_))) => (),
                     Some(result) => return result,
                     None => return Err(Error::ConnectionClosed),
@@ -146,15 +161,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
 
     pub async fn close(&mut self) {
         // The connection may be closed already.
-        let _ = self.socket.close(None).await;
+        let _ = self.frames.close().await;
     }
 
     /// Ends the socket without a Close frame.
     pub async fn cut(&mut self) {
-        self.socket.get_mut().shutdown().await.expect("the socket is open");
+        self.stop_reading();
+        let shutdown =
+            poll_fn(|context| Pin::new(self.frames.socket().get_mut()).poll_shutdown(context));
+        shutdown.await.expect("the socket is open");
     }
 
+    /// All unread frames, including further Pings. The caller must read to answer those.
+    pub fn into_frames(mut self) -> Frames<S> {
+        self.stop_reading();
+        self.frames
+    }
+
+    /// The bare socket of a client that is not being sent anything yet.
+    ///
+    /// # Panics
+    ///
+    /// If the client has unread messages.
     pub fn into_inner(self) -> WebSocketStream<S> {
-        self.socket
+        self.frames.into_socket()
     }
 }

@@ -193,10 +193,8 @@ fn prepare(release: Release, backend: &Backend) -> Cluster {
         "{apis}    authorizers:\n      who: {{ authorizer_type: REQUEST, authorizer_uri: '{url}', \
          identity_source: [route.request.querystring.token] }}\n"
     );
-    // The clients answer no Pings, and must stay for as long as the recording takes.
     let settings = format!(
-        "edge: {{ listen: \"{{ip}}:0\", ping_interval_s: none }}\n\
-         api: {{ listen: \"{{ip}}:0\" }}\napi_keys: {{ app: {{ value_sha256: {} }} }}\n\
+        "api: {{ listen: \"{{ip}}:0\" }}\napi_keys: {{ app: {{ value_sha256: {} }} }}\n\
          usage_plans: {{ all: {{ api_keys: [app], api_stages: [{{ api_id: dev, stage: dev }}] }} }}\n",
         Sha256::of(API_KEY.as_bytes())
     );

@@ -28,6 +28,7 @@ async fn a_drain_writes_a_full_queue_before_the_close_frame() {
     let mut client = Client::connect(&format!("{}?client=1", cluster.url(0))).await.unwrap();
     let id = recorder.connection_of(1).unwrap();
     history.record(Event::Opened { client: 1, connection: id.clone() });
+    client.stop_reading();
     fill_queue(&cluster, &history, &id).await;
 
     let groups = cluster.groups(0).await;

@@ -48,6 +48,7 @@ async fn a_drain_closes_clients_one_by_one_and_loses_no_message() {
     let term = cluster.await_value(leader, "posthorn_raft_term", |term| term > 0.0).await;
 
     let mut silent = cluster.client(leader).await;
+    silent.stop_reading();
 
     let draining = async {
         let posts = "posthorn_fabric_frames_total{direction=\"sent\"}";
@@ -174,7 +175,7 @@ async fn a_node_shuts_down_although_its_log_pipe_is_closed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_can_be_drained_through_any_node() {
-    let mut cluster = Cluster::of(3).start().await;
+    let mut cluster = Cluster::of(3).steady().start().await;
     for (asked, drained) in [(0, 2), (1, 1)] {
         let mut clients = Vec::new();
         for _ in 0..30 {

@@ -131,9 +131,6 @@ async fn a_repeated_idempotency_key_delivers_once_for_every_wait_for() {
     let cluster = Cluster::of(3).steady().start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
-    // The client replies to Pings only while it reads.
-    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
-    let reading = tokio::spawn(async move { while sender.send(client.text().await).is_ok() {} });
     for through in 0..2 {
         let mut grpc = cluster.grpc(through).await;
         for wait_for in [WaitFor::Accepted, WaitFor::Written, WaitFor::Answered] {
@@ -150,12 +147,11 @@ async fn a_repeated_idempotency_key_delivers_once_for_every_wait_for() {
             let refused = grpc.post_to_connection(other).await.unwrap_err();
             assert_eq!(reason(&refused), (Code::AlreadyExists, "IDEMPOTENCY_KEY_REUSED".into()));
             grpc.post_to_connection(post(&id, "after")).await.unwrap();
-            assert_eq!(within("the post", received.recv()).await, Some(key));
+            assert_eq!(client.text().await, key);
             // The next message follows directly, so the repetition was not delivered.
-            assert_eq!(within("the next message", received.recv()).await.as_deref(), Some("after"));
+            assert_eq!(client.text().await, "after");
         }
     }
-    reading.abort();
 }
 
 #[tokio::test(flavor = "multi_thread")]

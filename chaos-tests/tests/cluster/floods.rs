@@ -85,7 +85,8 @@ async fn values_fill_only_the_share_of_their_api() {
 /// Returns how many of the flood's messages were rejected.
 async fn flood_beside_calm(cluster: &Cluster, messages: usize) -> usize {
     let mut calm = Calm::new(cluster).await;
-    let _never_reads = hub_client(cluster, cluster.len() - 1, "loud", "deaf").await;
+    let mut deaf = hub_client(cluster, cluster.len() - 1, "loud", "deaf").await;
+    deaf.client.stop_reading();
     let mut floods = JoinSet::new();
     floods.spawn(flood_route(cluster.handshake("/loud/live", &[]).await.unwrap().0, messages));
     floods.spawn(flood_group(hub_client(cluster, 0, "loud", "mallory").await, messages));

@@ -205,6 +205,7 @@ async fn a_client_that_reads_slowly_gets_whole_messages_in_order() {
     let filler = "x".repeat(50_000);
     let mut accepted = Vec::new();
     // The client does not read until its socket and its queue are full.
+    client.stop_reading();
     for number in 0.. {
         if number % 4 == 0 {
             client.send(r#"{"action": "whoami"}"#).await;

@@ -34,6 +34,7 @@ mod gateway;
 mod groups;
 mod grpc_calls;
 mod handshakes;
+mod harness;
 mod http2;
 mod hub_promises;
 mod hubs;

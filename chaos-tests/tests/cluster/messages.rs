@@ -123,7 +123,7 @@ async fn a_client_with_a_slow_backend_is_not_closed_as_unresponsive() {
     let mut client = cluster.client(0).await;
     client.send(&say("one")).await;
     let one = backend.call().await;
-    let mut socket = client.into_inner();
+    let mut socket = client.into_frames();
     for number in 1..=4 {
         let ping = within("a Ping", socket.next()).await;
         assert!(matches!(ping, Some(Ok(Message::Ping(_)))), "{number}: {ping:?}");

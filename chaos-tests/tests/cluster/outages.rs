@@ -59,7 +59,7 @@ async fn what_a_client_publishes_just_before_a_pause_arrives_once() {
         sender.client.send(&send_to_room(number)).await;
     }
     sender.client.send_message(Message::Ping(Vec::new().into())).await;
-    let mut socket = sender.client.into_inner();
+    let mut socket = sender.client.into_frames();
     let mut next = async || within("a frame", socket.next()).await.unwrap().unwrap();
     assert!(next().await.is_pong());
     sleep(Duration::from_secs(9)).await;

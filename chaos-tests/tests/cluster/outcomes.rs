@@ -63,7 +63,8 @@ async fn a_full_outbound_queue_rejects_posts_with_a_retry_delay() {
     let id = client.id().await;
     let api = Management::new(cluster.node(0).at("api"));
     let large = vec![b'x'; 128 * 1024];
-    // The client does not read, so first the kernel's buffers fill, then the queue.
+    // First the kernel's buffers fill, then the queue.
+    client.stop_reading();
     let mut posted = 0;
     let refused = loop {
         let reply = post(&api, &id, &posted.to_string(), &large).await;

@@ -108,6 +108,7 @@ async fn streams_continue_while_their_caller_has_what_they_use() {
 async fn a_revoked_stream_first_answers_the_requests_that_it_has_read() {
     let cluster = start(&principal(ALL, TOKEN)).await;
     let mut streams = Streams::open(&cluster, TOKEN).await;
+    streams.client.stop_reading();
     // The first has no answer until the client reads. The answer of the second shows that both were read.
     streams.post("first", WaitFor::Answered);
     streams.post("second", WaitFor::Accepted);

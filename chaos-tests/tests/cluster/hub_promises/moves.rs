@@ -261,6 +261,7 @@ async fn the_silent_socket_of_a_moved_connection_does_not_hold_up_calls() {
     await_copies(&hubs.cluster, 1).await;
     let standby = hubs.standby().await;
     let other = hubs.connect(standby, "ben", &[]).await.client;
+    ann.client.stop_reading();
     let _silent = std::mem::replace(&mut ann.client, other);
     hubs.cluster.node(2).pause().await;
     hubs.reconnect(standby, &mut ann).await;

@@ -81,7 +81,7 @@ async fn a_client_that_acknowledges_without_reading_is_closed() {
     let edge = ", unacknowledged_bytes_max: 200000, outbox_bytes_max: 100000";
     let hubs = Hubs::start(1, Setup { edge, ..Setup::default() }).await;
     let ann = hubs.connect(0, "ann", &["own"]).await;
-    let mut socket = ann.client.into_inner();
+    let mut socket = ann.client.into_frames();
     let frames = [
         to_group("own", &"x".repeat(30_000)),
         json!({ "type": "sequenceAck", "sequenceId": 1_u64 << 40 }),
@@ -103,7 +103,8 @@ async fn a_client_that_acknowledges_without_reading_is_closed() {
 async fn a_call_that_an_open_connection_rejects_is_no_success() {
     let hubs =
         Hubs::start(1, Setup { edge: ", outbox_bytes_max: 100000", ..Setup::default() }).await;
-    let _slow = hubs.connect_with(0, &client_path("slow", &["room"]), UNRELIABLE).await;
+    let mut slow = hubs.connect_with(0, &client_path("slow", &["room"]), UNRELIABLE).await;
+    slow.client.stop_reading();
     for _ in 0..300 {
         let reply = hubs.rest(0, "POST", "groups/room/:send", &"x".repeat(100_000)).await;
         if reply.status != 202 {

@@ -22,6 +22,7 @@ async fn a_removed_plain_client_that_cannot_get_its_messages_is_closed() {
     const COUNT: usize = 160;
     let stage = Stage::start_with(1, "", SMALL_QUEUES).await;
     let mut client = stage.client(0, "groups=room-1&user=ann").await;
+    client.stop_reading();
     let text = "x".repeat(125_000);
     for _ in 0..COUNT {
         stage.publish(0, "room-1", &text).await;
@@ -44,6 +45,7 @@ async fn a_reliable_client_that_is_far_behind_gets_all_messages_before_its_remov
     let stage = Stage::start(1).await;
     let claims = json!({ "sub": "ann", "webpubsub.group": ["room-1"] });
     let mut hub = HubClient::with_claims(&stage.cluster, 0, &claims).await;
+    hub.client.stop_reading();
     let text = |number: usize| format!("{number:<5000}");
     for number in 0..COUNT {
         stage.publish(0, "room-1", &text(number)).await;
@@ -65,6 +67,7 @@ async fn with_unpaced_histories_no_post_overtakes_them() {
     let stage = Stage::start_with(1, "legacy: [unpaced_histories]", "").await;
     let claims = json!({ "webpubsub.group": ["short"] });
     let mut hub = HubClient::with_claims(&stage.cluster, 0, &claims).await;
+    hub.client.stop_reading();
     let text = |number: usize| format!("{number:<5000}");
     for number in 0..COUNT {
         stage.publish(0, "short", &text(number)).await;

@@ -217,7 +217,9 @@ async fn a_reader_that_is_slow_or_moves_catches_up_from_the_history() {
     let ben = Some(user("ben"));
     let remove = RemoveFromGroupsRequest { audience: ben, groups: vec!["room-1".to_owned()] };
     stage.grpc(2).await.remove_from_groups(remove).await.unwrap();
-    // Nobody reads meanwhile, and the queues have room for far less.
+    reliable.client.stop_reading();
+    plain.stop_reading();
+    // The queues have room for far less.
     stream_to_a_room(&stage, 2, (0..COUNT).map(|number| format!("{number:04000}"))).await;
     let mut next = 1;
     while next <= COUNT {

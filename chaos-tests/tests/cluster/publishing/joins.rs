@@ -124,6 +124,7 @@ async fn a_close_follows_the_messages_that_a_reliable_client_had_no_room_for() {
     let stage = Stage::start_with(3, "", SMALL_QUEUES).await;
     let claims = json!({ "webpubsub.group": ["room-1"] });
     let HubClient { mut client, id, .. } = HubClient::with_claims(&stage.cluster, 0, &claims).await;
+    client.stop_reading();
     stage.count("room-1", 0..30).await;
     assert_eq!(stage.api(1).delete(&format!("/dev/@connections/{id}")).await.status, 204);
     stage.count("room-1", 30..31).await;
@@ -143,6 +144,8 @@ async fn a_close_and_a_drain_wait_for_a_plain_client_that_is_behind() {
     let mut closed = stage.client(0, "groups=room-1").await;
     let id = id_in(&json(stage.backend.request().await.text()));
     let mut drained = stage.client(0, "groups=room-1").await;
+    closed.stop_reading();
+    drained.stop_reading();
     for number in 0..COUNT {
         let request = posthorn_proto::v1::PublishRequest {
             audience: Some(group("room-1")),

@@ -17,7 +17,8 @@ use super::{Stage, expect, json};
 #[tokio::test]
 async fn a_stream_of_posts_ends_after_its_answers() {
     let stage = Stage::start(3).await;
-    let client = stage.client(1, "").await;
+    let mut client = stage.client(1, "").await;
+    client.stop_reading();
     let id = id_in(&json(stage.backend.request().await.text()));
     let requests = two_requests().map(move |(sequence, wait_for)| {
         let payload = Some(post_to_connection_request::Payload::Text(sequence.to_string()));
@@ -34,7 +35,8 @@ async fn a_stream_of_posts_ends_after_its_answers() {
 #[tokio::test]
 async fn a_stream_of_publishes_ends_after_its_answers() {
     let stage = Stage::start(3).await;
-    let client = stage.client(1, "groups=plain").await;
+    let mut client = stage.client(1, "groups=plain").await;
+    client.stop_reading();
     let requests = two_requests().map(|(sequence, wait_for)| {
         let payload = Some(publish_request::Payload::Text(sequence.to_string()));
         let publish = PublishRequest {

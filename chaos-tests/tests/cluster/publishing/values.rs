@@ -119,6 +119,7 @@ async fn little_waits_for_readers_that_have_stopped() {
     let id = id_in(&json(stage.backend.request().await.text()));
     let claims = json!({ "webpubsub.group": ["fleet", "room-1"] });
     let mut hub = HubClient::with_claims(&stage.cluster, 0, &claims).await;
+    hub.client.stop_reading();
     let mut other = stage.client(0, "groups=fleet&envelope=json").await;
     let reading = tokio::spawn(async move {
         let mut values = BTreeMap::new();
@@ -154,6 +155,7 @@ async fn a_removal_follows_the_waiting_messages_or_says_that_some_are_missing() 
     let stage = Stage::start_with(1, "", settings).await;
     let claims = json!({ "webpubsub.group": ["room-1", "room-2"] });
     let mut hub = HubClient::with_claims(&stage.cluster, 0, &claims).await;
+    hub.client.stop_reading();
     for name in [["room-1"; 3], ["room-2"; 3], ["room-2"; 3], ["room-2"; 3]].concat() {
         stage.publish(0, name, &"x".repeat(100_000)).await;
     }
@@ -174,6 +176,7 @@ async fn a_chat_overtakes_many_groups_with_large_messages() {
     let stage = Stage::start(1).await;
     let groups: Vec<_> = (0..40).map(|number| format!("room-{number}")).collect();
     let mut client = stage.client(0, &format!("envelope=json&groups={}", groups.join(","))).await;
+    client.stop_reading();
     // The client answers its first Ping while it waits for the second message.
     for text in [&"x".repeat(5000), "ready"] {
         stage.publish(0, "room-0", text).await;

@@ -40,7 +40,7 @@ impl Traffic {
 
     /// A client that sends messages and reads all that it gets, until it is closed.
     pub async fn client(&mut self, url: &str, PerSecond(rate): PerSecond) {
-        let (mut sink, stream) = Client::connect(url).await.unwrap().into_inner().split();
+        let (mut sink, stream) = Client::connect(url).await.unwrap().into_frames().split();
         self.0.spawn(stream.for_each(async |_| ()));
         self.0.spawn(async move {
             let mut ticks = tokio::time::interval(Duration::from_millis(100));
@@ -85,9 +85,9 @@ pub fn hub_url(edge: SocketAddr, hub: &str, claims: &Value) -> String {
 /// Connects, sends one message and leaves. The handshake may fail.
 pub async fn visit(url: String) {
     if let Ok(client) = Client::connect(&url).await {
-        let mut socket = client.into_inner();
+        let mut socket = client.into_frames();
         // A node that shuts down may have closed the socket.
         let _ = socket.send(Message::text("{}")).await;
-        let _ = socket.close(None).await;
+        let _ = socket.close().await;
     }
 }

@@ -18,8 +18,6 @@ const STAGE: &str = "dev: { history: [{ groups: log }, { groups: board, keep: la
 const SETTINGS: &str = "
 admin: { listen: '{ip}:0', console: true }
 api: { listen: '{ip}:0', allow_anonymous: true }
-# The client reads nothing, so it answers no Pings.
-edge: { listen: '{ip}:0', ping_interval_s: none }
 ";
 
 pub struct Scene {
