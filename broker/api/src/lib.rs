@@ -20,6 +20,8 @@ mod descriptors;
 mod edge_calls;
 mod fence_key;
 mod framing;
+#[doc(hidden)]
+pub mod fuzz;
 mod groups;
 mod grpc_service;
 mod grpc_status;

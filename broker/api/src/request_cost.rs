@@ -20,8 +20,8 @@ const HARMLESS_BYTES: usize = 2 * MESSAGES_MAX;
 
 /// The entries that a request may still have.
 pub(super) struct Budget {
-    messages: usize,
-    entries: usize,
+    pub(super) messages: usize,
+    pub(super) entries: usize,
 }
 
 /// Why protocol buffers must not be decoded.
@@ -64,7 +64,11 @@ impl Budget {
     }
 
     /// Recurses along the descriptors. No request contains its own type.
-    fn scan(&mut self, message: &MessageDescriptor, mut bytes: &[u8]) -> Result<(), Fault> {
+    pub(super) fn scan(
+        &mut self,
+        message: &MessageDescriptor,
+        mut bytes: &[u8],
+    ) -> Result<(), Fault> {
         while !bytes.is_empty() {
             let (number, wire_type) = decode_key(&mut bytes)?;
             let content = take_field(number, wire_type, &mut bytes)?;

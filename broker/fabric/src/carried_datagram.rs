@@ -15,8 +15,8 @@ use ring::hmac;
 
 use super::hello::ClusterId;
 
-const PREFIX: &[u8] = b"\xc0path";
-const TAG_BYTES: usize = 8;
+pub(super) const PREFIX: &[u8] = b"\xc0path";
+pub(super) const TAG_BYTES: usize = 8;
 const IS_CARRIED: u8 = 0x80;
 const IS_V6: u8 = 0x40;
 const TICKS: u8 = 0x3f;
@@ -82,7 +82,7 @@ impl EnvelopeKey {
         })
     }
 
-    fn tag(&self, signed: &[u8]) -> u64 {
+    pub(super) fn tag(&self, signed: &[u8]) -> u64 {
         let mut tag = [0; TAG_BYTES];
         tag.copy_from_slice(&hmac::sign(&self.0, signed).as_ref()[..TAG_BYTES]);
         u64::from_be_bytes(tag)

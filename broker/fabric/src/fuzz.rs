@@ -1,7 +1,11 @@
-//! The check of a lane's records, for `fuzz`.
+//! The checks of a lane's records and of carried datagrams, for `fuzz`.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
+use super::carried_datagram::{Envelope, EnvelopeKey, PREFIX, TAG_BYTES, is_envelope};
 use super::lane::{Answer, Record, RecordDecoder};
 
 /// The records that were read encode to the bytes that they were read from.
@@ -23,4 +27,36 @@ pub fn seeds() -> Vec<Vec<u8>> {
         record.encode(&mut encoded);
     }
     vec![encoded.into()]
+}
+
+/// The input is the signed part of an envelope, because a fuzzer cannot guess a tag. Only its own
+/// cluster opens the envelope, and seals it to the same bytes.
+pub fn datagram(signed: &[u8]) {
+    /// Flags, an IPv6 address and a port.
+    const HEADER_BYTES_MAX: usize = 19;
+    let key = EnvelopeKey::new(&[1; 16]);
+    let sealed = [PREFIX, &key.tag(signed).to_be_bytes(), signed].concat();
+    assert!(is_envelope(&sealed));
+    assert_eq!(EnvelopeKey::new(&[2; 16]).open(&sealed), None);
+    match key.open(&sealed) {
+        Some(envelope) => assert_eq!(key.seal(&envelope), sealed),
+        None => assert!(signed.len() < HEADER_BYTES_MAX),
+    }
+    // The fuzzer sees comparisons, so it may learn the right tag.
+    if let Some(envelope) = key.open(signed) {
+        assert_eq!(key.seal(&envelope), signed);
+    }
+}
+
+pub fn datagram_seeds() -> Vec<Vec<u8>> {
+    let seed = |ip: IpAddr| {
+        let envelope = Envelope {
+            is_carried: ip.is_ipv4(),
+            address: (ip, 7946).into(),
+            asks_for: Duration::from_secs(1),
+            datagram: b"quic",
+        };
+        EnvelopeKey::new(&[1; 16]).seal(&envelope).split_off(PREFIX.len() + TAG_BYTES)
+    };
+    vec![seed(Ipv4Addr::LOCALHOST.into()), seed(Ipv6Addr::LOCALHOST.into())]
 }

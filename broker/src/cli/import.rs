@@ -116,7 +116,7 @@ fn print_notes(notes: &[Note]) {
     notes.iter().for_each(|note| print::warning(&note.to_string()));
 }
 
-fn yaml(definition: &Value) -> Result<String, serde_saphyr::SerializeError> {
+pub(crate) fn yaml(definition: &Value) -> Result<String, serde_saphyr::SerializeError> {
     // Do not fold the long lines of templates.
     let options = serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX };
     serde_saphyr::to_string_with_options(definition, options)

@@ -20,7 +20,7 @@ mod front;
 mod groups;
 mod health;
 mod history;
-mod import;
+pub(crate) mod import;
 mod init;
 mod man_pages;
 mod node;

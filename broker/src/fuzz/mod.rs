@@ -4,11 +4,13 @@
 //! their checks there.
 
 mod frames;
+mod import;
 mod parsers;
 
+use posthorn_api as api;
 use posthorn_consensus as consensus;
 use posthorn_edge as edge;
-use posthorn_engine::delivery;
+use posthorn_engine::{cells, delivery};
 use posthorn_fabric as fabric;
 
 pub struct Target {
@@ -26,6 +28,12 @@ pub const TARGETS: &[Target] = &[
     Target { name: "template", check: parsers::template, seeds: parsers::template_seeds },
     Target { name: "token", check: parsers::token, seeds: parsers::token_seeds },
     Target { name: "records", check: records, seeds: record_seeds },
+    Target { name: "json", check: api::fuzz::json::check, seeds: api::fuzz::json::seeds },
+    Target { name: "grpc", check: api::fuzz::grpc::check, seeds: api::fuzz::grpc::seeds },
+    Target { name: "path", check: api::fuzz::path, seeds: api::fuzz::path_seeds },
+    Target { name: "cells", check: cells::fuzz::message, seeds: cells::fuzz::seeds },
+    Target { name: "datagram", check: fabric::fuzz::datagram, seeds: fabric::fuzz::datagram_seeds },
+    Target { name: "import", check: import::check, seeds: import::seeds },
 ];
 
 fn records(input: &[u8]) {
@@ -40,11 +48,16 @@ fn record_seeds() -> Vec<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+
     use proptest::prelude::*;
     use proptest::sample::Index;
     use proptest::test_runner::RngSeed;
 
     use super::*;
+
+    static SEEDS: LazyLock<Vec<Vec<Vec<u8>>>> =
+        LazyLock::new(|| TARGETS.iter().map(|target| (target.seeds)()).collect());
 
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
@@ -54,8 +67,8 @@ mod tests {
             seed in any::<Index>(),
             changes in prop::collection::vec((any::<Index>(), 0..3_usize, any::<Option<u8>>()), 0..4),
         ) {
-            for target in TARGETS {
-                let mut input = seed.get(&(target.seeds)()).clone();
+            for (target, seeds) in TARGETS.iter().zip(&*SEEDS) {
+                let mut input = seed.get(seeds).clone();
                 for (at, removed, added) in &changes {
                     let at = at.index(input.len() + 1);
                     input.splice(at..input.len().min(at + removed), *added);

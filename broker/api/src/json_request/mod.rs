@@ -5,7 +5,7 @@
 //! and are read once.
 
 mod nulls;
-mod walk;
+pub(crate) mod walk;
 
 use bytes::Bytes;
 use posthorn_engine::gateway::Gateway;
@@ -14,6 +14,7 @@ use prost_reflect::{DynamicMessage, MethodDescriptor};
 
 use crate::framing::prefixed;
 use crate::grpc_status::BadRequest;
+use crate::request_cost::Budget;
 
 /// An error quotes names and values of the request.
 const ERROR_CHARACTERS_MAX: usize = 200;
@@ -40,11 +41,14 @@ pub(super) fn convert_for(
         return Ok(body);
     }
     let malformed = |error| BadRequest::Malformed(describe(&error));
+    let budget = Budget::new(bytes_max);
     let json =
-        walk::check(gateway, method.input(), json, bytes_max).map_err(|fault| match fault {
-            walk::Fault::Request(fault) => fault,
-            walk::Fault::Json(error) => malformed(error),
-        })?;
+        walk::check(gateway, method.input(), json, bytes_max, budget).map_err(
+            |fault| match fault {
+                walk::Fault::Request(fault) => fault,
+                walk::Fault::Json(error) => malformed(error),
+            },
+        )?;
     decode(method, &json).map_err(malformed)
 }
 

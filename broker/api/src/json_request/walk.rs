@@ -15,11 +15,11 @@ use crate::json_request::nulls::{self, Nulls, Presence};
 use crate::request_cost::Budget;
 
 /// The decoder's errors quote a wrong name or text in full, so longer ones are rejected here.
-const QUOTED_BYTES_MAX: usize = 1024;
+pub(crate) const QUOTED_BYTES_MAX: usize = 1024;
 /// A floating-point number holds every whole number below this.
 const EXACT_MAX: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
 
-pub(super) enum Fault {
+pub(crate) enum Fault {
     Request(BadRequest),
     Json(serde_json::Error),
 }
@@ -69,11 +69,12 @@ pub(super) fn is_needless(json: &[u8], bytes_max: usize) -> bool {
 }
 
 /// Returns the text for the decoder.
-pub(super) fn check<'j>(
+pub(crate) fn check<'j>(
     gateway: Option<&'j Gateway>,
     request: MessageDescriptor,
     json: &'j [u8],
     bytes_max: usize,
+    budget: Budget,
 ) -> Result<Cow<'j, [u8]>, Fault> {
     let expected = Expected::One(Kind::Message(request.clone()));
     let mut walk = Walk {
@@ -81,7 +82,7 @@ pub(super) fn check<'j>(
         request,
         json,
         prepared: Cow::Borrowed(json),
-        budget: Budget::new(bytes_max),
+        budget,
         bytes: 0,
         bytes_max,
         fault: None,

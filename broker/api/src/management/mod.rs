@@ -11,6 +11,7 @@
 mod answer;
 mod body;
 mod call;
+pub(crate) mod fuzz;
 mod identity;
 mod path;
 mod topics;

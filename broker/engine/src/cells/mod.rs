@@ -9,6 +9,8 @@
 
 mod all;
 mod dial;
+#[doc(hidden)]
+pub mod fuzz;
 mod link;
 mod links;
 mod remote;

@@ -26,6 +26,7 @@ use crate::delivery::wire::records::{decode_position, encode_position};
 use crate::delivery::wire::{answers, decode_publish, encode_publish, for_cells};
 
 /// A call other than a command. Its topics are in the stage that its scope names.
+#[derive(Debug)]
 pub enum StageCall {
     Finished { audience: Audience, key: u64, is_publish: bool },
     Deletion { audience: Audience, key: Option<u64> },

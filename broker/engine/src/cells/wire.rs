@@ -73,7 +73,7 @@ pub(super) fn scope_of(topic: &Topic) -> Scope {
     Scope::everyone().within_stage(topic.api.clone(), topic.stage.clone())
 }
 
-fn encode_scope(scope: &Scope) -> CellScope {
+pub(super) fn encode_scope(scope: &Scope) -> CellScope {
     let ScopeParts { api, stage, apis, permitted } = scope.parts();
     let names = |all| Names { all };
     CellScope { api, stage, apis: apis.map(names), permitted: permitted.map(names) }

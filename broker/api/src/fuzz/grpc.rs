@@ -1,0 +1,130 @@
+//! Checks the framing of gRPC requests, and the count of their entries. An input is a method's
+//! number, a size limit, the size of the chunks that arrive, and the body.
+
+use std::convert::Infallible;
+use std::io::Read as _;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::bufread::GzEncoder;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use prost::Message as _;
+use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
+use prost_reflect::{DynamicMessage, MethodDescriptor};
+
+use crate::framing::{self, LastRequest, PREFIX_BYTES, prefixed};
+use crate::fuzz::requests;
+use crate::request_cost::{Budget, MESSAGES_MAX};
+
+/// One item of the body that tonic reads.
+#[derive(Debug, PartialEq)]
+enum Passed {
+    Message(Bytes),
+    /// The sequence number of a message that fails alone.
+    Dropped(Bytes),
+    Error,
+}
+
+pub fn check(input: &[u8]) {
+    let [method, limit, chunk, body @ ..] = input else { return };
+    let method = requests::method(*method);
+    let bytes_max = requests::bytes_max(*limit);
+    let read_whole = |body: &[u8]| read(method, bytes_max, body, usize::MAX);
+    let passed = read_whole(body);
+    assert_eq!(read(method, bytes_max, body, usize::from(*chunk) + 1), passed);
+    for item in &passed {
+        if let Passed::Message(message) = item {
+            assert!(message.len() <= PREFIX_BYTES + bytes_max);
+        }
+    }
+
+    // Most changes spoil a length or a checksum. So the rest also gets a valid frame.
+    let Some(message) = body.get(PREFIX_BYTES..) else { return };
+    let plain = read_whole(&prefixed(message));
+    let gzip = compressed(message);
+    if gzip.len() <= PREFIX_BYTES + bytes_max {
+        assert_eq!(read_whole(&gzip), plain);
+    }
+    let Some(request) = decode(method, message) else { return };
+    let scan = |mut budget: Budget| budget.scan(&method.input(), message).is_ok();
+    assert!(!requests::insufficient_budgets(&request).any(scan), "an entry was not counted");
+    // Short requests are not scanned, because an entry has at least two bytes.
+    assert!(scan(Budget { messages: message.len() / 2, entries: message.len() / 2 }));
+    let is_within_limits = message.len() <= bytes_max && scan(Budget::new(bytes_max));
+    assert_eq!(plain == [Passed::Message(prefixed(message))], is_within_limits);
+}
+
+pub fn seeds() -> Vec<Vec<u8>> {
+    let mut seeds = Vec::new();
+    for (number, request) in requests::samples() {
+        let message = request.encode_to_vec();
+        let plain = prefixed(&message);
+        seeds.push([&[number, u8::MAX, 6], &plain[..]].concat());
+        if requests::method(number).is_client_streaming() {
+            let stream = [&plain[..], &compressed(&message), &plain].concat();
+            seeds.extend([4, u8::MAX].map(|limit| [&[number, limit, 6], &stream[..]].concat()));
+        }
+        if requests::cost(&request).messages > 0 {
+            // Field 1, with one empty message too many.
+            let costly = prefixed(&[0x0a, 0].repeat(MESSAGES_MAX + 1));
+            seeds.push([&[number, u8::MAX, u8::MAX], &costly[..]].concat());
+        }
+    }
+    seeds
+}
+
+fn read(
+    method: &MethodDescriptor,
+    bytes_max: usize,
+    body: &[u8],
+    chunk_bytes: usize,
+) -> Vec<Passed> {
+    let chunks: Vec<_> = body.chunks(chunk_bytes).map(Bytes::copy_from_slice).collect();
+    let request = Request::builder()
+        .uri(format!("/{}/{}", method.parent_service().full_name(), method.name()))
+        .header("grpc-encoding", "gzip")
+        .body(Body::from_stream(stream::iter(chunks).map(Ok::<_, Infallible>)))
+        .expect("the head is valid");
+    let mut passed = Vec::new();
+    let reading = framing::read(bytes_max, request, |request| collect(request, &mut passed));
+    drop(reading.now_or_never().expect("the whole body has arrived"));
+    passed
+}
+
+async fn collect(request: Request, passed: &mut Vec<Passed>) -> Response {
+    let last = request.extensions().get::<LastRequest>().cloned().unwrap_or_default();
+    let mut messages = request.into_body().into_data_stream();
+    while let Some(message) = messages.next().await {
+        passed.push(match message {
+            Ok(message) if last.check_size().is_ok() => Passed::Message(message),
+            Ok(sequence) => Passed::Dropped(sequence),
+            Err(_) => Passed::Error,
+        });
+    }
+    Response::default()
+}
+
+/// The generated decoders reject a map with a wrong wire type, but [`DynamicMessage`] does not.
+/// Requests have maps only at their top level.
+fn decode(method: &MethodDescriptor, message: &[u8]) -> Option<DynamicMessage> {
+    let mut rest = message;
+    while !rest.is_empty() {
+        let (number, wire_type) = decode_key(&mut rest).ok()?;
+        let is_map = method.input().get_field(number).is_some_and(|field| field.is_map());
+        if is_map && wire_type != WireType::LengthDelimited {
+            return None;
+        }
+        skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
+    }
+    DynamicMessage::decode(method.input(), message).ok()
+}
+
+/// The compressed message with its prefix.
+fn compressed(message: &[u8]) -> Vec<u8> {
+    let mut gzip = Vec::new();
+    GzEncoder::new(message, Compression::fast()).read_to_end(&mut gzip).expect("it is in memory");
+    [&[1], &prefixed(&gzip)[1..]].concat()
+}

@@ -1,0 +1,7 @@
+//! The checks of the API's parsers, for `fuzz`.
+
+pub mod grpc;
+pub mod json;
+mod requests;
+
+pub use crate::management::fuzz::{path, path_seeds};

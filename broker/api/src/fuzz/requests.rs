@@ -1,0 +1,95 @@
+//! Builds and measures the requests of any method, from its descriptor.
+
+use std::sync::LazyLock;
+
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, Value};
+
+use crate::descriptors::{self, SERVICES};
+use crate::request_cost::Budget;
+
+static METHODS: LazyLock<Vec<MethodDescriptor>> = LazyLock::new(|| {
+    let publish = descriptors::method_at("/posthorn.v1.GroupService/Publish").expect("it exists");
+    let services = publish.parent_pool().services();
+    let mut methods = Vec::new();
+    for service in services.filter(|service| SERVICES.contains(&service.full_name())) {
+        methods.extend(service.methods());
+    }
+    methods
+});
+
+pub(super) fn method(number: u8) -> &'static MethodDescriptor {
+    &METHODS[usize::from(number) % METHODS.len()]
+}
+
+/// Spreads the values of a byte over size limits from 0 to 65,025 bytes.
+pub(super) fn bytes_max(limit: u8) -> usize {
+    usize::from(limit).pow(2)
+}
+
+/// The number of each method, with a request that sets all fields.
+pub(super) fn samples() -> impl Iterator<Item = (u8, DynamicMessage)> {
+    (0..).zip(METHODS.iter().map(|method| sample(&method.input())))
+}
+
+/// Budgets that lack one entry for this request. A correct count exhausts each of them.
+pub(super) fn insufficient_budgets(request: &DynamicMessage) -> impl Iterator<Item = Budget> {
+    let Budget { messages, entries } = cost(request);
+    let of_messages =
+        messages.checked_sub(1).map(|messages| Budget { messages, entries: usize::MAX });
+    let of_entries = entries.checked_sub(1).map(|entries| Budget { messages: usize::MAX, entries });
+    of_messages.into_iter().chain(of_entries)
+}
+
+/// Counts the entries that the decoder has built.
+pub(super) fn cost(message: &DynamicMessage) -> Budget {
+    let mut total = Budget { messages: 0, entries: 0 };
+    let mut values: Vec<_> = message.fields().map(|(_, value)| value).collect();
+    while let Some(value) = values.pop() {
+        match value {
+            Value::Message(inner) => values.extend(inner.fields().map(|(_, value)| value)),
+            Value::List(list) if matches!(list.first(), Some(Value::Message(_))) => {
+                total.messages += list.len();
+                values.extend(list);
+            }
+            Value::List(list) => total.entries += list.len(),
+            Value::Map(map) => {
+                total.entries += map.len();
+                values.extend(map.values());
+            }
+            _ => (),
+        }
+    }
+    total
+}
+
+fn sample(descriptor: &MessageDescriptor) -> DynamicMessage {
+    let mut message = DynamicMessage::new(descriptor.clone());
+    for field in descriptor.fields() {
+        let value = match field.kind() {
+            Kind::Message(entry) if field.is_map() => {
+                let key = sample_value(&entry.map_entry_key_field().kind()).into_map_key();
+                let value = sample_value(&entry.map_entry_value_field().kind());
+                Value::Map([(key.expect("it has the key's type"), value)].into())
+            }
+            kind if field.is_list() => Value::List(vec![sample_value(&kind); 2]),
+            kind => sample_value(&kind),
+        };
+        message.set_field(&field, value);
+    }
+    message
+}
+
+fn sample_value(kind: &Kind) -> Value {
+    match kind {
+        Kind::Message(inner) => Value::Message(sample(inner)),
+        Kind::String => Value::String("a".into()),
+        Kind::Bytes => Value::Bytes("abc".into()),
+        Kind::Bool => Value::Bool(true),
+        Kind::Enum(_) => Value::EnumNumber(1),
+        Kind::Uint32 => Value::U32(100),
+        Kind::Uint64 => Value::U64(100),
+        Kind::Int32 => Value::I32(100),
+        Kind::Int64 => Value::I64(100),
+        _ => Value::default_value(kind),
+    }
+}
