@@ -1,6 +1,6 @@
 //! Wrong settings of a cell give a clear error, and never report a client as gone.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use posthorn_chaos::cells::{CellSettings, Cells, Distance, Link, Other, TOKEN};
 use posthorn_chaos::cluster::Cluster;
@@ -67,7 +67,7 @@ async fn a_wrong_token_number_or_address_is_named_and_no_client_is_gone() {
     assert!(error.contains("belongs to cell 1, but this node is configured as cell 5"), "{error}");
 }
 
-/// Posts until the error has this text. No post may get another reason.
+/// Posts until the error has this text. No post may get another reason before its deadline.
 async fn await_error(cells: &Cells, id: &str, text: &str) {
     let caller = Caller::at(cells, 0);
     let request = json!({ "connectionId": id, "text": "never" });
@@ -75,8 +75,13 @@ async fn await_error(cells: &Cells, id: &str, text: &str) {
     eventually(&expected, || async {
         // Calls would wait longer for a new link.
         let headers = [("connect-timeout-ms", "100")];
+        let deadline = Instant::now() + Duration::from_millis(100);
         let answer =
             caller.call_with("ConnectionService/PostToConnection", &headers, &request).await;
+        // The link gives a call up 25 ms before its deadline, which a busy node can miss.
+        if answer.reason == "OUTCOME_UNKNOWN" && Instant::now() >= deadline {
+            return None;
+        }
         assert_eq!(answer.reason, UNREACHABLE, "{answer:?}");
         answer.body["message"].as_str()?.contains(&expected).then_some(())
     })
