@@ -1,5 +1,7 @@
 //! Pseudorandom numbers: the same seed gives the same numbers.
 
+use std::time::Duration;
+
 /// `SplitMix64` (Steele, Lea, Flood: Fast splittable pseudorandom number generators).
 pub struct Chance {
     state: u64,
@@ -21,6 +23,21 @@ impl Chance {
 
     pub(crate) fn fill(&mut self, bytes: &mut [u8]) {
         bytes.fill_with(|| self.below(256) as u8);
+    }
+
+    pub fn pick<T: Copy>(&mut self, all: &[T]) -> T {
+        all[self.below(all.len() as u64) as usize]
+    }
+
+    /// A duration between zero and twice the mean.
+    pub fn around(&mut self, mean: Duration) -> Duration {
+        mean * self.below(2000) as u32 / 1000
+    }
+
+    /// An independent source.
+    #[must_use]
+    pub fn fork(&mut self) -> Chance {
+        Chance::new(self.below(u64::MAX))
     }
 
     pub fn coin(&mut self) -> bool {

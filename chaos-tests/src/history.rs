@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// One observation.
@@ -197,7 +198,7 @@ impl History {
 }
 
 /// Writes one JSON object per line.
-pub fn save(records: &[Record], path: &Path) -> std::io::Result<()> {
+pub fn save(records: &[impl Serialize], path: &Path) -> std::io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
     for record in records {
         serde_json::to_writer(&mut file, record)?;
@@ -206,7 +207,7 @@ pub fn save(records: &[Record], path: &Path) -> std::io::Result<()> {
     file.flush()
 }
 
-pub fn load(path: &Path) -> std::io::Result<Vec<Record>> {
+pub fn load<T: DeserializeOwned>(path: &Path) -> std::io::Result<Vec<T>> {
     let lines = BufReader::new(File::open(path)?).lines();
     lines.map(|line| Ok(serde_json::from_str(&line?)?)).collect()
 }

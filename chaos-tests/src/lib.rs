@@ -53,6 +53,7 @@ pub mod server;
 mod shim;
 pub mod signers;
 pub mod stateful_set;
+pub mod swarm;
 pub mod tools;
 pub mod upgrade;
 pub mod world;

@@ -6,6 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::future::join;
+use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -20,6 +23,8 @@ use crate::within;
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// For each direction of a socket. At this limit, the link stops reading.
 const CHUNKS_MAX: usize = 4096;
+/// A frozen node does not answer its readiness check, and must not hold up new sockets.
+const NEXT_NODE_AFTER: Duration = Duration::from_millis(100);
 
 /// Dropping it closes all its sockets.
 pub struct Link {
@@ -37,6 +42,8 @@ struct State {
     open_sockets: usize,
     /// The bytes of sockets with a lower number wait.
     first_passing: usize,
+    /// Sockets with a lower number are closed.
+    first_open: usize,
     /// For each direction of each socket.
     bytes_per_s: Option<u32>,
 }
@@ -90,6 +97,11 @@ impl Link {
         self.state.send_modify(|state| state.first_passing = state.next_socket);
     }
 
+    /// Closes the open sockets, and loses the bytes on their way.
+    pub fn reset(&self) {
+        self.state.send_modify(|state| state.first_open = state.next_socket);
+    }
+
     pub fn limit(&self, bytes_per_s: u32) {
         self.state.send_modify(|state| state.bytes_per_s = Some(bytes_per_s));
     }
@@ -133,7 +145,11 @@ impl Relay {
         }
         let (from_caller, to_caller) = caller.split();
         let (from_node, to_node) = node.split();
-        tokio::join!(self.carry(from_caller, to_node), self.carry(from_node, to_caller));
+        let mut state = self.state.subscribe();
+        tokio::select! {
+            _ = join(self.carry(from_caller, to_node), self.carry(from_node, to_caller)) => (),
+            _ = state.wait_for(|state| self.number < state.first_open) => (),
+        }
     }
 
     async fn await_passage(&self) {
@@ -143,8 +159,16 @@ impl Relay {
 
     async fn dial(&self) -> Option<TcpStream> {
         let nodes = self.state.borrow().nodes.clone();
-        for node in nodes.iter().cycle().skip(self.number % nodes.len()).take(nodes.len()) {
-            if let Some((200, _)) = http_get(&format!("http://{}/readyz", node.admin)).await {
+        let in_turn = nodes.iter().cycle().skip(self.number % nodes.len()).take(nodes.len());
+        let mut checks = FuturesUnordered::new();
+        for (place, node) in (0..).zip(in_turn.copied()) {
+            checks.push(async move {
+                sleep(NEXT_NODE_AFTER * place).await;
+                (node, http_get(&format!("http://{}/readyz", node.admin)).await)
+            });
+        }
+        while let Some((node, answer)) = checks.next().await {
+            if let Some((200, _)) = answer {
                 return TcpStream::connect(node.listener).await.ok();
             }
         }

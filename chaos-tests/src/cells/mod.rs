@@ -18,7 +18,9 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic_types::StatusExt as _;
 
 pub use self::link::Link;
-pub use self::settings::{ACCESS_KEY_ID, CellSettings, LINK_TOKEN, Other, TOKEN, principal};
+pub use self::settings::{
+    ACCESS_KEY_ID, CellSettings, LINK_TOKEN, Other, TOKEN, backend_principal, principal,
+};
 use crate::certificates::Authority;
 use crate::cluster::{Cluster, ClusterBuilder};
 use crate::{authorized, eventually, post};

@@ -69,7 +69,7 @@ pub fn principal(token: &str, permission: &str) -> String {
 }
 
 /// The beginning of the section `principals`.
-pub(super) fn backend_principal() -> String {
+pub fn backend_principal() -> String {
     format!(
         "principals:\n  app:\n    permissions: ['*/*/*', '*/*/admin']\n    token_sha256: [{}]\n    \
          hub_keys: [{{ key_file: hub.key }}]\n    \

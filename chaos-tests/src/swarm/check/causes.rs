@@ -1,0 +1,128 @@
+//! The harm that the manual allows a fault to do.
+//!
+//! A fault counts from its beginning until the next recovery after its end. So two faults without a
+//! recovery in between count as two at once.
+
+use crate::swarm::history::{Effect, Event, NEVER, Record, SECOND, Time};
+use crate::swarm::plan::Plan;
+
+/// No node is evicted, and no cell is absent, after a shorter silence. The limit is five seconds,
+/// but it counts from the last sign of life until the next.
+const LONG_SILENCE: Time = 3 * SECOND;
+/// The time in which nodes replace the copies that a stall of the machine has cost.
+const AFTER_STALL: Time = 8 * SECOND;
+
+pub(super) struct Causes<'a> {
+    plan: &'a Plan,
+    faults: Vec<Fault>,
+    recoveries: Vec<Time>,
+}
+
+pub(super) struct Fault {
+    pub(super) name: Time,
+    /// `None` for a stall of the whole machine.
+    pub(super) effect: Option<Effect>,
+    pub(super) began: Time,
+    ended: Time,
+    recovered: Time,
+}
+
+impl<'a> Causes<'a> {
+    pub(super) fn of(plan: &'a Plan, records: &[Record]) -> Causes<'a> {
+        let mut faults = Vec::<Fault>::new();
+        let mut recoveries = Vec::new();
+        for &Record { at, ref event } in records {
+            let new = Fault { name: at, effect: None, began: at, ended: NEVER, recovered: NEVER };
+            match *event {
+                Event::Fault { effect, .. } => faults.push(Fault { effect: Some(effect), ..new }),
+                Event::Stalled(began) => {
+                    faults.push(Fault { began, ended: at, recovered: at + AFTER_STALL, ..new });
+                }
+                Event::FaultEnded(name) => {
+                    faults.iter_mut().filter(|one| one.name == name).for_each(|one| one.ended = at);
+                }
+                Event::Recovered => {
+                    recoveries.push(at);
+                    let open = faults.iter_mut().filter(|one| one.recovered == NEVER);
+                    open.filter(|one| one.ended < at).for_each(|one| one.recovered = at);
+                }
+                _ => (),
+            }
+        }
+        Causes { plan, faults, recoveries }
+    }
+
+    pub(super) fn recovery_after(&self, time: Time) -> Time {
+        self.recoveries.iter().copied().find(|at| *at > time).unwrap_or(NEVER)
+    }
+
+    pub(super) fn around(&self, from: Time, until: Time) -> impl Iterator<Item = &Fault> {
+        self.faults.iter().filter(move |fault| fault.began <= until && from <= fault.recovered)
+    }
+
+    pub(super) fn has(&self, effect: Effect, from: Time, until: Time) -> bool {
+        self.around(from, until).any(|fault| fault.effect == Some(effect))
+    }
+
+    /// Whether calls between nodes may fail or wait.
+    pub(super) fn may_disturb(&self, from: Time, until: Time) -> bool {
+        self.around(from, until).any(Fault::disturbs)
+    }
+
+    /// The first fault that may end a node's run without a handover.
+    pub(super) fn failure_of(&self, node: usize, from: Time, until: Time) -> Option<&Fault> {
+        self.around(from, until).find(|fault| match fault.effect {
+            Some(Effect::Crash(own)) => own == node,
+            Some(Effect::Silence(own)) => own == node && (fault.is_long() || self.is_double(fault)),
+            Some(Effect::Restart(own)) => own == node && self.is_double(fault),
+            Some(_) => false,
+            None => fault.is_long(),
+        })
+    }
+
+    /// Whether a cell may lose both copies of a connection or a history.
+    pub(super) fn may_lose_copies(&self, cell: usize, from: Time, until: Time) -> bool {
+        self.around(from, until).any(|fault| match fault.node() {
+            Some(node) => self.plan.cells[node] == cell && self.is_double(fault),
+            None => fault.effect.is_none() && fault.is_long(),
+        })
+    }
+
+    /// Whether a cell may count another as absent. One failed node of three is no reason.
+    pub(super) fn may_lack_cell(&self, from: Time, until: Time) -> bool {
+        let is_cut = |fault: &Fault| fault.effect == Some(Effect::CellsApart) && fault.is_long();
+        self.around(from, until).any(is_cut)
+            || (0..self.plan.cell_count()).any(|cell| self.may_lose_copies(cell, from, until))
+    }
+
+    /// Whether a node's fault is more than its cell must survive: the node is alone, or a second
+    /// fault may have cost its copies.
+    fn is_double(&self, fault: &Fault) -> bool {
+        let Some(node) = fault.node() else { return false };
+        let peers = self.plan.nodes_of(self.plan.cells[node]);
+        let is_second = |other: &Fault| match other.node() {
+            Some(node) => other.name != fault.name && peers.contains(&node),
+            // A shutdown waits for slow peers.
+            None if fault.effect == Some(Effect::Restart(node)) => false,
+            None => other.effect.is_none(),
+        };
+        peers.len() == 1 || self.around(fault.began, fault.recovered).any(is_second)
+    }
+}
+
+impl Fault {
+    fn node(&self) -> Option<usize> {
+        match self.effect? {
+            Effect::Restart(node) | Effect::Silence(node) | Effect::Crash(node) => Some(node),
+            Effect::Harmless | Effect::Slowness | Effect::BackendFails | Effect::CellsApart => None,
+        }
+    }
+
+    fn disturbs(&self) -> bool {
+        !matches!(self.effect, Some(Effect::Harmless | Effect::BackendFails))
+    }
+
+    fn is_long(&self) -> bool {
+        self.ended - self.began >= LONG_SILENCE
+    }
+}

@@ -1,0 +1,216 @@
+//! The promises for the life of a connection, and for its events at the backend.
+
+use std::collections::BTreeSet;
+
+use super::Findings;
+use super::facts::{CallFacts, Connection, Facts};
+use super::histories::{is_cut_short, may_lose_history};
+use crate::swarm::config::SMALL_QUEUE;
+use crate::swarm::history::{Effect, NEVER, Operation, Outcome, SECOND, Seen, Target, Time};
+use crate::swarm::plan::{Feature, HISTORY_GROUPS};
+use crate::swarm::workload::{BLOCK_S, CLOSE_CODE, UNWELCOME};
+
+/// `$connect` is called once, before the handshake ends. `$disconnect` follows unless the backend
+/// has rejected the client, and is the last event.
+pub(super) fn lifecycle(facts: &Facts<'_>, findings: &mut Findings) {
+    for connection in facts.connections.values() {
+        let name = connection.name;
+        let of = |route| connection.invocations.iter().filter(move |(_, one)| one.route == route);
+        let connect = of("$connect").next();
+        let (connected, status) = connect.map_or((NEVER, 0), |(at, one)| (*at, one.status));
+        let disconnected = connection.disconnected();
+        if let Some((again, _)) = of("$connect").nth(1) {
+            findings.add("$connect was called twice", &[name, connected, *again]);
+        }
+        if connection.opened != NEVER && (status != 200 || connected > connection.opened) {
+            findings.add("$connect has not accepted it", &[name, connected, connection.opened]);
+        }
+        // A successor does not know the answer that a failed node has got.
+        let has_failed = |at| facts.causes.failure_of(connection.login.node, name, at).is_some();
+        if status == UNWELCOME && disconnected != NEVER && !has_failed(disconnected) {
+            findings.add("$disconnect follows a rejection", &[name, connected, disconnected]);
+        }
+        let is_reported = of("$disconnect").any(|(_, one)| one.status == 200);
+        if facts.finished != NEVER && connected < facts.finished && status == 200 && !is_reported {
+            findings.add("$disconnect is missing", &[name, connected, connection.ended]);
+        }
+        for &(at, event) in connection.invocations.iter().filter(|(at, _)| *at > disconnected) {
+            if event.origin.is_some_and(|sent| !may_be_late(facts, sent, at)) {
+                findings.add("an event follows $disconnect", &[name, disconnected, at]);
+            }
+        }
+    }
+}
+
+/// A client's messages reach their routes once and in order. No answer is invented.
+pub(super) fn requests(facts: &Facts<'_>, findings: &mut Findings) {
+    let mut arrived = BTreeSet::new();
+    for connection in facts.connections.values() {
+        let mut newest = (0, 0);
+        for &(at, event) in &connection.invocations {
+            let Some(call) = event.origin.and_then(|name| facts.calls.get(&name)) else { continue };
+            let evidence = [connection.name, call.name, newest.1, at];
+            let is_routed = call.operation == Operation::Request(event.route.clone());
+            if !is_routed || call.client != Some(connection.name) {
+                findings.add("a message has the wrong route or sender", &evidence);
+            }
+            if !arrived.insert(call.name) || call.reply.outcome == Outcome::Rejected {
+                findings.add("a message came twice, or was reported as not arrived", &evidence);
+            }
+            if call.name < newest.0 && !may_be_late(facts, call.name, at) {
+                findings.add("a client's messages are out of order", &evidence);
+            }
+            newest = newest.max((call.name, at));
+        }
+    }
+    for call in facts.calls.values().filter(|call| call.has_succeeded()) {
+        if matches!(call.operation, Operation::Request(_)) && !arrived.contains(&call.name) {
+            findings.add("the backend has not got an answered message", &[call.name]);
+        }
+    }
+}
+
+/// Each end of a connection, and each loss of a socket, has a cause that fits its close code.
+pub(super) fn ends(facts: &Facts<'_>, findings: &mut Findings) {
+    for connection in facts.connections.values() {
+        // Its client may learn of an end long after it has happened.
+        let alive = connection.messages.keys().last().map_or(0, |sent| *sent).max(connection.name);
+        let close = connection.closes.first().copied().unwrap_or(NEVER);
+        for &(at, seen) in &connection.seen {
+            let text = match seen {
+                Seen::Lost(_) if close > at && !may_lose_socket(facts, connection, at) => {
+                    "a reliable client has lost its socket without a cause"
+                }
+                Seen::Ended(..) if may_end(facts, connection, alive) => continue,
+                Seen::Ended(..) if close < at => "a closed client has not got its close code",
+                Seen::Ended(..) => "a connection has ended without a cause",
+                _ => continue,
+            };
+            let Connection { name, protected, .. } = *connection;
+            findings.add(text, &[name, protected, close, connection.disconnected(), at]);
+        }
+    }
+}
+
+/// After a close, a ban, `$disconnect` or `CONNECTION_GONE`, nothing reaches a connection.
+pub(super) fn finality(facts: &Facts<'_>, findings: &mut Findings) {
+    for connection in facts.connections.values() {
+        let calls = facts.calls.range(connection.name..).map(|(_, call)| call);
+        let own =
+            Vec::from_iter(calls.filter(|one| one.target == Target::Connection(connection.name)));
+        let failures = own.iter().flat_map(|call| &call.failures);
+        let gone = failures.filter(|(_, one)| one.status == "CONNECTION_GONE");
+        let mut ends = Vec::from_iter(gone.map(|(at, _)| (*at, *at)));
+        let closes = connection.closes.iter().map(|name| &facts.calls[name]);
+        let certain = closes.filter(|call| call.has_succeeded() && call.name > connection.opened);
+        ends.extend(certain.map(|call| (call.ended, call.name)));
+        ends.push((connection.disconnected(), connection.disconnected()));
+        let Some(&(over, cause)) = ends.iter().min() else { continue };
+        if let Some((call, at)) = connection.message_sent_after(over) {
+            findings
+                .add("a message has arrived after the end", &[connection.name, cause, call, at]);
+        }
+        let posts = own.iter().filter(|call| matches!(call.operation, Operation::Send { .. }));
+        for post in posts.filter(|post| post.name > over && post.has_succeeded()) {
+            findings.add("a post was accepted after the end", &[connection.name, cause, post.name]);
+        }
+    }
+}
+
+/// No handshake succeeds with a revoked token, or for a blocked user.
+pub(super) fn bans(facts: &Facts<'_>, findings: &mut Findings) {
+    for ban in facts.calls.values().filter(|call| call.closes() && call.has_succeeded()) {
+        let mut until = NEVER;
+        if ban.operation == Operation::Block {
+            let lifts = facts.calls.values().filter(|call| call.operation == Operation::Lift);
+            let lift = lifts.map(|lift| lift.name).find(|lift| *lift > ban.name);
+            until = lift.unwrap_or(NEVER).min(ban.name + Time::from(BLOCK_S - 1) * SECOND);
+        }
+        for (name, connection) in facts.connections.range(ban.ended..) {
+            if connection.opened < until && is_banned(facts, ban, connection) {
+                findings
+                    .add("a banned client has connected", &[ban.name, *name, connection.opened]);
+            }
+        }
+    }
+}
+
+pub(super) fn is_banned(facts: &Facts<'_>, ban: &CallFacts<'_>, client: &Connection<'_>) -> bool {
+    let applies = match (&ban.operation, &client.login.token) {
+        (Operation::Revoke { issued_before_s }, Some(token)) => {
+            token.issued_at_s < *issued_before_s
+        }
+        (operation, _) => *operation == Operation::Block,
+    };
+    applies && ban.names(client) && ban.reaches_cell(facts.plan, client)
+}
+
+/// A node that freezes just before it writes an event sends that late.
+fn may_be_late(facts: &Facts<'_>, sent: Time, arrived: Time) -> bool {
+    facts.causes.around(arrived, arrived).any(|fault| {
+        matches!(fault.effect, Some(Effect::Silence(_)) | None) && sent < fault.began + SECOND / 10
+    })
+}
+
+fn may_lose_socket(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
+    facts.causes.may_disturb(at, at) || may_overflow(facts, connection, at)
+}
+
+/// `alive` is a time at which the connection had not ended yet.
+fn may_end(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool {
+    let at = connection.ended;
+    let is_closed_by = |fits: fn(&Operation) -> bool| {
+        connection.closes.iter().any(|name| fits(&facts.calls[name].operation))
+    };
+    let is_closed_in_fault = !connection.closes.is_empty() && facts.causes.may_disturb(alive, at);
+    match connection.close_code {
+        Some(CLOSE_CODE) => is_closed_by(|call| *call == Operation::Close),
+        Some(4401) => is_closed_by(|call| matches!(call, Operation::Revoke { .. })),
+        Some(4403) => is_closed_by(|call| *call == Operation::Block),
+        Some(4410) => {
+            let groups = HISTORY_GROUPS.map(|group| Target::Group(group.to_owned()));
+            is_closed_in_fault
+                || facts.plan.has(Feature::ShortHistories)
+                || may_fail(facts, connection, alive)
+                || may_lose_history(facts, connection.cell, connection.name, at)
+                || groups.iter().any(|group| is_cut_short(facts, connection, group, at))
+        }
+        Some(1008) if connection.is_reliable() => {
+            may_overflow(facts, connection, at) || may_fail(facts, connection, alive)
+        }
+        Some(1012) => may_fail(facts, connection, alive),
+        None => is_closed_in_fault || may_fail(facts, connection, alive),
+        Some(_) => false,
+    }
+}
+
+/// The table of the events that each kind of client survives.
+fn may_fail(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool {
+    let Facts { causes, plan, .. } = facts;
+    let at = connection.ended;
+    let node = connection.login.node;
+    // A reliable client ends without 1008 only if it has not got its token yet.
+    if connection.close_code != Some(1008) {
+        return causes.failure_of(node, alive, at).is_some()
+            || causes.has(Effect::Restart(node), alive, at);
+    }
+    let nodes = plan.nodes_of(connection.cell);
+    let mut failures = nodes.iter().filter_map(|node| causes.failure_of(*node, alive, at));
+    failures.any(|failure| {
+        // With `edge.balance`, the copy moves when the client resumes at another node.
+        let moves = |(at, seen): &(Time, &Seen)| {
+            matches!(seen, Seen::Dropped) && (*at..at + 2 * SECOND).contains(&failure.began)
+        };
+        !plan.has(Feature::Copies)
+            || connection.protected > failure.began
+            || causes.may_lose_copies(connection.cell, alive, at)
+            || plan.has(Feature::Balance) && connection.seen.iter().any(moves)
+    })
+}
+
+/// Whether enough may have been sent since the client's last acknowledgement to fill a small queue.
+fn may_overflow(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
+    let heard = connection.messages.range(..at).rev().nth(SMALL_QUEUE);
+    let since = heard.map_or(0, |(sent, _)| *sent);
+    facts.plan.has(Feature::SmallQueues) && facts.calls.range(since..at).count() >= SMALL_QUEUE
+}

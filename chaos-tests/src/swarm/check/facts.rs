@@ -1,0 +1,247 @@
+//! The records of a history, sorted by connection and by call. [`NEVER`] stands for a time that
+//! has not come.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+
+use super::causes::Causes;
+use super::membership::Membership;
+use crate::swarm::history::{
+    Call, ClientKind, Event, Failure, Invocation, Login, NEVER, Notice, Operation, Outcome, Record,
+    Reply, Seen, Target, Time,
+};
+use crate::swarm::plan::{Feature, Plan};
+
+pub struct Facts<'a> {
+    pub(super) plan: &'a Plan,
+    pub(super) records: &'a [Record],
+    pub(super) connections: BTreeMap<Time, Connection<'a>>,
+    pub(super) calls: BTreeMap<Time, CallFacts<'a>>,
+    pub(super) causes: Causes<'a>,
+    pub(super) at_rest: Time,
+    pub(super) finished: Time,
+}
+
+pub(super) struct Connection<'a> {
+    pub(super) name: Time,
+    pub(super) login: &'a Login,
+    pub(super) cell: usize,
+    pub(super) id: &'a str,
+    pub(super) opened: Time,
+    /// When its client has left, or has learned of the end.
+    pub(super) ended: Time,
+    pub(super) close_code: Option<u16>,
+    /// When a node has first reported a second copy.
+    pub(super) protected: Time,
+    pub(super) seen: Vec<(Time, &'a Seen)>,
+    /// When the message of each call has first arrived.
+    pub(super) messages: BTreeMap<Time, Time>,
+    pub(super) invocations: Vec<(Time, &'a Invocation)>,
+    /// The calls that may have closed it.
+    pub(super) closes: Vec<Time>,
+    pub(super) membership: Membership,
+}
+
+pub(super) struct CallFacts<'a> {
+    pub(super) name: Time,
+    call: &'a Call,
+    pub(super) ended: Time,
+    pub(super) reply: Reply,
+    pub(super) failures: Vec<(Time, &'a Failure)>,
+}
+
+impl<'a> Facts<'a> {
+    pub(super) fn of(records: &'a [Record]) -> Facts<'a> {
+        let Event::Plan(plan) = &records[0].event else { panic!("a history begins with its plan") };
+        let mut facts = Facts {
+            plan,
+            records,
+            connections: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            causes: Causes::of(plan, records),
+            at_rest: NEVER,
+            finished: NEVER,
+        };
+        let mut by_id = BTreeMap::<_, Vec<_>>::new();
+        for Record { at, event } in records {
+            facts.add(*at, event);
+            if let Event::Backend(invocation) = event {
+                by_id.entry(&*invocation.id).or_default().push((*at, invocation));
+            }
+        }
+        let is_change = |call: &&CallFacts| {
+            call.closes() || matches!(call.operation, Operation::Add(_) | Operation::Remove(_))
+        };
+        let changes = Vec::from_iter(facts.calls.values().filter(is_change));
+        for connection in facts.connections.values_mut() {
+            connection.invocations = by_id.get(connection.id).cloned().unwrap_or_default();
+            let mut own = changes.clone();
+            own.retain(|call| call.name < connection.ended && connection.name < call.over());
+            own.retain(|call| call.names(connection) && call.reaches_cell(plan, connection));
+            connection.membership = Membership::of(connection, &own);
+            connection.closes = own.iter().filter(|one| one.closes()).map(|one| one.name).collect();
+        }
+        facts
+    }
+
+    fn add(&mut self, at: Time, event: &'a Event) -> Option<()> {
+        match event {
+            Event::Dial(login) => {
+                let connection = Connection::new(at, login, self.plan.cells[login.node]);
+                self.connections.insert(at, connection);
+            }
+            Event::Client(connection, seen) => self.connections.get_mut(connection)?.add(at, seen),
+            Event::Backend(invocation) if invocation.route == "$connect" => {
+                self.connections.get_mut(&invocation.origin?)?.id = &invocation.id;
+            }
+            Event::Located { connection, standby: Some(_), .. } => {
+                let connection = self.connections.get_mut(connection)?;
+                connection.protected = connection.protected.min(at);
+            }
+            Event::Call(call) => {
+                let reply = Reply { outcome: Outcome::Unknown, ..Reply::default() };
+                let failures = Vec::new();
+                self.calls.insert(at, CallFacts { name: at, call, ended: NEVER, reply, failures });
+            }
+            Event::Failed(call, failure) => self.calls.get_mut(call)?.failures.push((at, failure)),
+            Event::Done(call, reply) => {
+                let call = self.calls.get_mut(call)?;
+                call.ended = at;
+                call.reply = reply.clone();
+            }
+            Event::AtRest => self.at_rest = at,
+            Event::Finished => self.finished = at,
+            _ => (),
+        }
+        Some(())
+    }
+
+    /// The posts and publishes that began while a connection was open, and that are meant for it.
+    pub(super) fn sent_to<'b>(
+        &'b self,
+        connection: &'b Connection<'a>,
+    ) -> impl Iterator<Item = &'b CallFacts<'a>> {
+        let calls = self.calls.range(connection.opened.min(connection.ended)..connection.ended);
+        calls.map(|(_, call)| call).filter(move |call| {
+            matches!(call.operation, Operation::Send { except } if except != Some(connection.name))
+                && call.reaches_cell(self.plan, connection)
+                && connection.membership.is_certain(&call.target, call.name, call.ended)
+        })
+    }
+
+    /// Whether a connection must have everything that it will ever get.
+    pub(super) fn is_at_rest(&self, connection: &Connection<'_>) -> bool {
+        connection.opened < self.at_rest && self.at_rest < connection.ended
+    }
+}
+
+impl<'a> Connection<'a> {
+    fn new(name: Time, login: &'a Login, cell: usize) -> Connection<'a> {
+        Connection {
+            name,
+            login,
+            cell,
+            id: "",
+            opened: NEVER,
+            ended: NEVER,
+            close_code: None,
+            protected: NEVER,
+            seen: Vec::new(),
+            messages: BTreeMap::new(),
+            invocations: Vec::new(),
+            closes: Vec::new(),
+            membership: Membership::default(),
+        }
+    }
+
+    fn add(&mut self, at: Time, seen: &'a Seen) {
+        self.seen.push((at, seen));
+        match seen {
+            Seen::Opened(_) => self.opened = at,
+            Seen::Refused(_) if self.opened == NEVER => self.ended = at,
+            Seen::Left => self.ended = at,
+            Seen::Ended(code, _) => {
+                self.ended = at;
+                self.close_code = *code;
+            }
+            Seen::Message(call, _) => _ = self.messages.entry(*call).or_insert(at),
+            _ => (),
+        }
+    }
+
+    pub(super) fn is_reliable(&self) -> bool {
+        self.login.kind == ClientKind::Reliable
+    }
+
+    pub(super) fn notices(&self, name: &'static str) -> impl Iterator<Item = (Time, &'a Notice)> {
+        self.seen.iter().filter_map(move |(at, seen)| match seen {
+            Seen::Notice(notice) if notice.name == name => Some((*at, notice)),
+            _ => None,
+        })
+    }
+
+    /// Whether the client has learned in this time that it lacks messages of a history.
+    pub(super) fn is_reset(&self, topic: &Target, from: Time, until: Time) -> bool {
+        self.notices("reset").any(|(at, reset)| {
+            (from..until).contains(&at) && (reset.topic == *topic || reset.reason == "closed")
+        })
+    }
+
+    /// The first `$disconnect`.
+    pub(super) fn disconnected(&self) -> Time {
+        let first = self.invocations.iter().find(|(_, one)| one.route == "$disconnect");
+        first.map_or(NEVER, |(at, _)| *at)
+    }
+
+    /// A message that was sent after this time, and when it arrived.
+    pub(super) fn message_sent_after(&self, time: Time) -> Option<(Time, Time)> {
+        self.messages.range(time..).next().map(|(call, at)| (*call, *at))
+    }
+}
+
+impl CallFacts<'_> {
+    pub(super) fn has_succeeded(&self) -> bool {
+        self.reply.outcome == Outcome::Succeeded
+    }
+
+    /// The time after which the call can have no further effect.
+    pub(super) fn over(&self) -> Time {
+        if self.reply.outcome == Outcome::Unknown { NEVER } else { self.ended }
+    }
+
+    pub(super) fn closes(&self) -> bool {
+        matches!(self.operation, Operation::Close | Operation::Revoke { .. } | Operation::Block)
+    }
+
+    /// Whether the target is the connection or its user. A ban also means its token's subject.
+    pub(super) fn names(&self, connection: &Connection<'_>) -> bool {
+        let login = connection.login;
+        match &self.target {
+            Target::Connection(name) => *name == connection.name,
+            Target::User(user) => {
+                *user == login.user || login.token.as_ref().is_some_and(|one| one.subject == *user)
+            }
+            Target::Group(_) | Target::Stage => false,
+        }
+    }
+
+    pub(super) fn reaches_cell(&self, plan: &Plan, connection: &Connection<'_>) -> bool {
+        self.cell == connection.cell
+            || plan.has(Feature::AllCells)
+            || matches!(self.target, Target::Connection(_))
+    }
+
+    /// Whether the call may have succeeded without a connection's cell. Clients do not learn that.
+    pub(super) fn may_skip(&self, connection: &Connection<'_>, causes: &Causes<'_>) -> bool {
+        let is_untold = self.client.is_some() && causes.may_lack_cell(self.name, self.ended);
+        self.cell != connection.cell && (self.reply.absent_cells > 0 || is_untold)
+    }
+}
+
+impl Deref for CallFacts<'_> {
+    type Target = Call;
+
+    fn deref(&self) -> &Call {
+        self.call
+    }
+}

@@ -1,0 +1,242 @@
+//! The promises for posts and publishes.
+
+use std::collections::BTreeMap;
+
+use super::Findings;
+use super::facts::{CallFacts, Connection, Facts};
+use crate::swarm::history::{Effect, NEVER, Operation, Outcome, Seen, Target, Time};
+use crate::swarm::plan::Feature;
+use crate::swarm::workload::STREAM_PIECES;
+
+/// Messages of one target that a client has got in a row, each with its time of arrival.
+type Sequence<'a> = Vec<(Time, &'a CallFacts<'a>)>;
+
+/// A message reaches only its audience: nobody who has left or is excluded, and nobody at all if it
+/// was rejected. A late attempt reaches no newer member.
+pub(super) fn recipients(facts: &Facts<'_>, findings: &mut Findings) {
+    for connection in facts.connections.values() {
+        for &(at, seen) in &connection.seen {
+            let (Seen::Message(name, _) | Seen::Value(_, Some(name))) = *seen else { continue };
+            let Some(call) = facts.calls.get(&name) else {
+                findings.add("nobody has sent this message", &[at]);
+                continue;
+            };
+            let membership = &connection.membership;
+            let is_repeated = !call.failures.is_empty() && call.reply.position.is_empty();
+            let is_fenced = is_repeated && matches!(seen, Seen::Message(..));
+            let text = if call.reply.outcome == Outcome::Rejected {
+                "a rejected message has arrived"
+            } else if call.operation == (Operation::Send { except: Some(connection.name) }) {
+                "an excluded connection has got the message"
+            } else if !call.reaches_cell(facts.plan, connection) {
+                "the message has left its cell"
+            } else if !membership.is_possible(&call.target, name, at) {
+                "the connection was no member"
+            } else if is_fenced && !membership.is_possible(&call.target, name, call.over()) {
+                "a late attempt has reached a newer member"
+            } else {
+                continue;
+            };
+            let [join, removal] = membership.evidence(&call.target, at);
+            findings.add(text, &[connection.name, join, removal, name, at]);
+        }
+    }
+}
+
+/// No message arrives twice, also if its call was repeated with its key.
+pub(super) fn once(facts: &Facts<'_>, findings: &mut Findings) {
+    for connection in facts.connections.values() {
+        for sequence in sequences(facts, connection) {
+            let mut arrivals = BTreeMap::new();
+            for (at, call) in sequence {
+                if let Some(first) = arrivals.insert(call.name, at) {
+                    findings.add("a message came twice", &[connection.name, call.name, first, at]);
+                }
+            }
+        }
+    }
+}
+
+/// Messages for one target keep their order if each waits for the last, or if they share a stream.
+pub(super) fn order(facts: &Facts<'_>, findings: &mut Findings) {
+    for connection in facts.connections.values() {
+        for sequence in sequences(facts, connection) {
+            let mut newest = (0, 0);
+            let mut newest_in_stream = BTreeMap::new();
+            for (at, call) in sequence {
+                let own = (call.name, at);
+                let evidence = |(other, its)| [connection.name, call.name, other, its, at];
+                if is_accepted(facts, call, connection) && call.ended < newest.0 {
+                    findings.add("a later call has overtaken this message", &evidence(newest));
+                }
+                newest = newest.max(own);
+                if let Some(stream) = call.stream
+                    && let Some(earlier) = newest_in_stream.insert(stream, own)
+                    && earlier > own
+                {
+                    findings.add("messages of one stream are out of order", &evidence(earlier));
+                }
+            }
+        }
+    }
+}
+
+/// An accepted message reaches each member, unless that gets a reset or loses its connection. This
+/// includes the last message before a removal, a close or a restart.
+pub(super) fn delivery(facts: &Facts<'_>, findings: &mut Findings) {
+    for connection in facts.connections.values() {
+        for call in facts.sent_to(connection) {
+            if connection.messages.contains_key(&call.name) || !call.has_succeeded() {
+                continue;
+            }
+            let proof = if facts.plan.has_history(&call.target) {
+                loss_from_history(facts, call, connection)
+            } else {
+                loss(facts, call, connection)
+            };
+            if let Some((text, at)) = proof {
+                let [join, removal] = connection.membership.evidence(&call.target, at);
+                let close = connection.closes.first().copied().unwrap_or(NEVER);
+                findings.add(text, &[connection.name, join, call.name, removal, close, at]);
+            }
+        }
+    }
+}
+
+/// A client has a message before `arrived` or `ANSWERED` says so.
+pub(super) fn receipts(facts: &Facts<'_>, findings: &mut Findings) {
+    for call in facts.calls.values() {
+        let has_it =
+            |one: &Connection<'_>| one.messages.get(&call.name).is_some_and(|at| *at < call.ended);
+        let mut recipients = facts.connections.values().filter(|one| call.names(one));
+        if call.reply.has_arrived && !recipients.any(|one| one.is_reliable() && has_it(one)) {
+            findings.add("no reliable client has the message that has arrived", &[call.name]);
+        }
+        let is_answered = call.has(Feature::WaitFor) && call.has_succeeded();
+        if is_answered && !recipients.any(|one| has_it(one) || one.ended < call.ended) {
+            findings.add("the client has not read the message that it has answered", &[call.name]);
+        }
+    }
+}
+
+/// If a client's stream ends without an error, its members have all pieces.
+pub(super) fn streams(facts: &Facts<'_>, findings: &mut Findings) {
+    for connection in facts.connections.values() {
+        for &(at, seen) in &connection.seen {
+            let Seen::StreamCompleted(name) = *seen else { continue };
+            let sender = facts.calls.get(&name).and_then(|first| first.client);
+            let pieces = facts.calls.range(name..).filter(|(_, call)| call.client == sender);
+            for (piece, call) in pieces.take(STREAM_PIECES) {
+                if connection.membership.is_certain(&call.target, name, at)
+                    && !connection.messages.contains_key(piece)
+                    && !may_lack_room(facts, connection)
+                {
+                    findings.add("a complete stream lacks a piece", &[connection.name, *piece, at]);
+                }
+            }
+        }
+    }
+}
+
+/// A join or a reset of a history begins a new sequence, because it may replay messages.
+fn sequences<'a>(facts: &'a Facts<'a>, connection: &Connection<'a>) -> Vec<Sequence<'a>> {
+    let mut done = Vec::new();
+    let mut current = BTreeMap::<&Target, Sequence>::new();
+    for &(at, seen) in &connection.seen {
+        match seen {
+            Seen::Message(name, _) => {
+                let Some(call) = facts.calls.get(name) else { continue };
+                current.entry(&call.target).or_default().push((at, call));
+            }
+            Seen::Notice(notice) if notice.name == "joined" || notice.name == "reset" => {
+                done.extend(current.remove(&notice.topic));
+            }
+            _ => (),
+        }
+    }
+    done.extend(current.into_values());
+    done
+}
+
+/// Whether the answer says that the message has its place at this connection, or in its history.
+fn is_accepted(facts: &Facts<'_>, call: &CallFacts<'_>, connection: &Connection<'_>) -> bool {
+    let is_known = call.reply.unknown_nodes == 0 || facts.plan.has_history(&call.target);
+    call.has_succeeded() && is_known && !call.may_skip(connection, &facts.causes)
+}
+
+/// A reliable client is closed instead.
+fn may_lack_room(facts: &Facts<'_>, connection: &Connection<'_>) -> bool {
+    facts.plan.has(Feature::SmallQueues) && !connection.is_reliable()
+}
+
+/// Finds the record that shows that a missing message will not come any more.
+fn loss(
+    facts: &Facts<'_>,
+    call: &CallFacts<'_>,
+    connection: &Connection<'_>,
+) -> Option<(&'static str, Time)> {
+    let is_uncounted = call.client.is_some() || !call.failures.is_empty();
+    let is_rejected = may_lack_room(facts, connection) && (call.reply.rejected > 0 || is_uncounted);
+    if is_rejected || !is_accepted(facts, call, connection) {
+        return None;
+    }
+    // A publish succeeds without a connection that is closing, but a post does not.
+    let is_post = matches!(call.target, Target::Connection(_));
+    let node = connection.login.node;
+    let is_drained = connection.close_code == Some(1012)
+        && facts.causes.has(Effect::Restart(node), connection.ended, connection.ended)
+        && facts.causes.failure_of(node, call.name, connection.ended).is_none();
+    if !connection.is_reliable() && (is_post && is_drained || is_closed_after(call, connection)) {
+        return Some(("an accepted message was not written before the close", connection.ended));
+    }
+    let recovered = facts.causes.recovery_after(call.ended);
+    let is_proof = |later: &CallFacts<'_>| later.target == call.target || later.name > recovered;
+    let at = arrival_after(facts, call, connection, is_proof).or(rest(facts, connection))?;
+    Some(("an accepted message is missing", at))
+}
+
+fn loss_from_history(
+    facts: &Facts<'_>,
+    call: &CallFacts<'_>,
+    connection: &Connection<'_>,
+) -> Option<(&'static str, Time)> {
+    let removals = connection.membership.removals(&call.target);
+    let removals = Vec::from_iter(removals.iter().filter(|removal| removal.began > call.ended));
+    let removed = removals.iter().find(|one| one.is_certain).map_or(NEVER, |one| one.over);
+    // A cell that was absent may deliver newer messages before it learns of its gap.
+    let is_stored = is_accepted(facts, call, connection);
+    let is_proof =
+        |later: &CallFacts<'_>| later.name > removed || is_stored && later.target == call.target;
+    let (text, at) = match arrival_after(facts, call, connection, is_proof) {
+        Some(at) if at > removed => ("a removal has lost the last message", at),
+        Some(at) => ("a history has skipped a message", at),
+        None if is_closed_after(call, connection) => {
+            ("a close has lost the last message", connection.ended)
+        }
+        None => ("a history's message is missing", rest(facts, connection)?),
+    };
+    // A client that leaves gets only what is in its queue.
+    let has_left = removals.iter().any(|one| one.is_by_client && one.began < at.min(removed));
+    (!has_left && !connection.is_reset(&call.target, call.name, at)).then_some((text, at))
+}
+
+/// Whether the client has got the close code of a backend that had waited for this call.
+fn is_closed_after(call: &CallFacts<'_>, connection: &Connection<'_>) -> bool {
+    matches!(connection.close_code, Some(4000..4410))
+        && connection.closes.first().is_some_and(|close| *close > call.ended)
+}
+
+/// The arrival of the first fitting message whose call began after this one had ended.
+fn arrival_after(
+    facts: &Facts<'_>,
+    call: &CallFacts<'_>,
+    connection: &Connection<'_>,
+    fits: impl Fn(&CallFacts<'_>) -> bool,
+) -> Option<Time> {
+    let mut later = connection.messages.range(call.ended..);
+    later.find(|(name, _)| facts.calls.get(name).is_some_and(&fits)).map(|(_, at)| *at)
+}
+
+fn rest(facts: &Facts<'_>, connection: &Connection<'_>) -> Option<Time> {
+    facts.is_at_rest(connection).then_some(facts.at_rest)
+}

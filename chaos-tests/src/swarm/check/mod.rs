@@ -1,0 +1,124 @@
+//! One pure checker for each promise of the manual.
+//!
+//! No checker models the broker. A call with an unknown outcome may or may not take effect, and
+//! calls that overlap may take effect in any order.
+
+mod causes;
+mod connections;
+mod errors;
+mod facts;
+mod histories;
+mod membership;
+mod messages;
+mod state;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use self::facts::Facts;
+use super::history::{Event, Record, SECOND, Seen, Time};
+
+type Checker = fn(&Facts<'_>, &mut Findings);
+
+/// The names are those in the table of docs/developing.md.
+pub const CHECKERS: &[(&str, Checker)] = &[
+    ("recipients", messages::recipients),
+    ("once", messages::once),
+    ("order", messages::order),
+    ("delivery", messages::delivery),
+    ("receipts", messages::receipts),
+    ("streams", messages::streams),
+    ("positions", histories::positions),
+    ("resets", histories::resets),
+    ("cells", histories::cells),
+    ("values", state::values),
+    ("lists", state::lists),
+    ("presence", state::presence),
+    ("lifecycle", connections::lifecycle),
+    ("requests", connections::requests),
+    ("ends", connections::ends),
+    ("finality", connections::finality),
+    ("bans", connections::bans),
+    ("errors", errors::calls),
+    ("handshakes", errors::handshakes),
+    ("recovery", errors::recovery),
+];
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Violation {
+    pub checker: &'static str,
+    pub text: &'static str,
+    /// The records that contradict each other.
+    pub evidence: Vec<Time>,
+}
+
+pub struct Findings {
+    checker: &'static str,
+    violations: Vec<Violation>,
+}
+
+impl Findings {
+    fn add(&mut self, text: &'static str, evidence: &[Time]) {
+        let evidence = evidence.to_vec();
+        self.violations.push(Violation { checker: self.checker, text, evidence });
+    }
+}
+
+/// Checks a history, which may be unfinished.
+pub fn check(records: &[Record]) -> Vec<Violation> {
+    let facts = Facts::of(records);
+    let mut findings = Findings { checker: "", violations: Vec::new() };
+    for (name, checker) in CHECKERS {
+        findings.checker = name;
+        checker(&facts, &mut findings);
+    }
+    findings.violations
+}
+
+/// Shows the first violation of each kind: its records, their answers, and the faults around them.
+pub fn explain(records: &[Record], violations: &[Violation]) -> String {
+    let facts = Facts::of(records);
+    let mut kinds = BTreeMap::<_, Vec<_>>::new();
+    for Violation { checker, text, evidence } in violations {
+        kinds.entry((checker, text)).or_default().push(evidence);
+    }
+    let mut output = format!("{:?}\n", facts.plan);
+    for ((checker, text), cases) in kinds {
+        let _ = writeln!(output, "* {checker}: {text} ({} times)", cases.len());
+        let mut shown = cases[0].clone();
+        for at in cases[0].iter().filter(|at| !facts.connections.contains_key(at)) {
+            shown.extend(facts.causes.around(*at, *at).map(|fault| fault.name));
+            if let Some(call) = facts.calls.get(at) {
+                shown.extend(call.failures.iter().take(3).map(|(at, _)| *at));
+            }
+        }
+        for Record { at, event } in records {
+            let is_end =
+                matches!(event, Event::Done(of, _) | Event::FaultEnded(of) if shown.contains(of));
+            if is_end || shown.contains(at) {
+                let _ = writeln!(output, "  {at:>10} {event:?}");
+            }
+        }
+    }
+    output
+}
+
+/// One line that says how much has happened.
+pub fn summarize(records: &[Record]) -> String {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for record in records {
+        let name = match &record.event {
+            Event::Call(_) => "calls",
+            Event::Failed(..) => "errors",
+            Event::Fault { .. } => "faults",
+            Event::Stalled(_) => "stalls",
+            Event::Client(_, Seen::Opened(_)) => "connections",
+            Event::Client(_, Seen::Ended(..)) => "ends",
+            Event::Client(_, Seen::Message(..) | Seen::Value(..)) => "messages",
+            _ => continue,
+        };
+        *counts.entry(name).or_default() += 1;
+    }
+    let counts = Vec::from_iter(counts.iter().map(|(name, count)| format!("{count} {name}")));
+    format!("{} in {} s", counts.join(", "), records.last().map_or(0, |last| last.at / SECOND))
+}

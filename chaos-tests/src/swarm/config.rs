@@ -1,0 +1,72 @@
+//! The settings of nodes that serve a plan.
+
+use serde_json::{Value, json};
+
+use super::plan::{Feature, PRESENCE_GROUPS, Plan, USERS_WITH_HISTORY, VALUES_GROUP};
+
+/// The name of the API, of its stage and of its hub.
+pub const NAME: &str = "swarm";
+/// With [`Feature::ShortHistories`].
+pub const SHORT_HISTORY: usize = 4;
+/// The limit of a client's queued or unacknowledged messages with [`Feature::SmallQueues`].
+pub const SMALL_QUEUE: usize = 24;
+
+/// The definition of the API [`NAME`].
+pub fn api(plan: &Plan, backend_url: &str) -> Value {
+    let mut one_way = json!({ "target": "integrations/backend" });
+    let mut routes = json!({ "$connect": one_way, "$disconnect": one_way });
+    one_way["route_response_selection_expression"] = "$default".into();
+    routes["ask"] = one_way.clone();
+    routes["$default"] = one_way;
+    let backend = json!({ "integration_type": "HTTP_EVENT", "integration_uri": backend_url });
+    json!({
+        "route_selection_expression": "$request.body.action",
+        "routes": routes,
+        "integrations": { "backend": backend },
+        "stages": { NAME: stage(plan) },
+    })
+}
+
+/// The section `edge`.
+pub fn edge(plan: &Plan, listen: &str) -> Value {
+    let mut edge = json!({ "listen": listen, "insecure": true });
+    if plan.has(Feature::Balance) {
+        edge["balance"] = json!({});
+    }
+    if plan.has(Feature::SmallQueues) {
+        edge["outbox_messages_max"] = SMALL_QUEUE.into();
+        edge["unacknowledged_messages_max"] = SMALL_QUEUE.into();
+    }
+    edge
+}
+
+/// Has only the settings that the plan needs, so that earlier releases accept it.
+fn stage(plan: &Plan) -> Value {
+    let mut stage = json!({});
+    let mut histories = Vec::new();
+    if plan.has(Feature::Histories) {
+        let length = if plan.has(Feature::ShortHistories) { SHORT_HISTORY } else { 1_000_000 };
+        let rule = |kind: &str, name: &str| json!({ kind: name, "messages_max": length, "bytes_max": 1 << 26, "age_max_s": 86_400 });
+        histories.push(rule("groups", "kept-*"));
+        histories.extend(USERS_WITH_HISTORY.map(|user| rule("users", user)));
+    }
+    if plan.has(Feature::Values) {
+        histories.push(json!({ "groups": VALUES_GROUP, "keep": "latest" }));
+    }
+    if !histories.is_empty() {
+        stage["history"] = histories.into();
+    }
+    if plan.has(Feature::EventStreams) || plan.has(Feature::EnvelopeClients) {
+        stage["clients"] = json!(["plain", "hub", "sse"]);
+    }
+    if plan.has(Feature::Copies) {
+        stage["connection_copies"] = 2.into();
+    }
+    if plan.has(Feature::Presence) {
+        stage["presence"] = json!(PRESENCE_GROUPS);
+    }
+    if plan.has(Feature::AllCells) {
+        stage["cells"] = "all".into();
+    }
+    stage
+}

@@ -1,0 +1,309 @@
+//! Everything that clients, backends and the harness have observed in a run, on one clock.
+//!
+//! No two records have the same time. So the time of its first record also names a connection, a
+//! call or a fault. A message contains the name of its call.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::plan::{Feature, Plan};
+
+/// Microseconds since the history began.
+pub type Time = u64;
+pub const SECOND: Time = 1_000_000;
+pub const NEVER: Time = Time::MAX / 2;
+
+pub struct History {
+    began: Instant,
+    records: Mutex<Vec<Record>>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Record {
+    pub at: Time,
+    pub event: Event,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Event {
+    Plan(Plan),
+    /// A client begins the handshake of a new connection.
+    Dial(Login),
+    /// The client of a connection has seen or done something.
+    Client(Time, Seen),
+    /// A node has called the backend.
+    Backend(Invocation),
+    Call(Call),
+    /// One attempt of a call has failed.
+    Failed(Time, Failure),
+    Done(Time, Reply),
+    /// A node has reported where a connection is, by the IDs within its cell.
+    Located {
+        connection: Time,
+        owner: u32,
+        standby: Option<u32>,
+    },
+    /// A watch of a group in cell 0 now shows these connection IDs.
+    Watched {
+        group: String,
+        members: Vec<String>,
+    },
+    Fault {
+        name: String,
+        effect: Effect,
+    },
+    FaultEnded(Time),
+    /// The machine has given the harness no CPU, or its disk has not answered, since this time.
+    Stalled(Time),
+    /// All nodes and clients work again, and everything has its second copy.
+    Recovered,
+    /// The harness has waited in vain, or a node has misbehaved.
+    Broken(String),
+    /// No call is in progress, so the clients must have everything.
+    AtRest,
+    /// All clients have left, so the backend must know of all ends.
+    Finished,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientKind {
+    Plain,
+    Envelope,
+    EventStream,
+    Hub,
+    Reliable,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Login {
+    pub kind: ClientKind,
+    pub node: usize,
+    pub user: String,
+    pub token: Option<Token>,
+    pub groups: Vec<String>,
+    /// The positions after which the client continues.
+    pub after: Vec<(Target, String)>,
+    /// Whether `$connect` is going to reject the client.
+    pub is_unwelcome: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Token {
+    pub subject: String,
+    pub issued_at_s: u64,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Seen {
+    /// The handshake has succeeded, with this connection ID.
+    Opened(String),
+    /// The first handshake has failed, or one that resumes the connection.
+    Refused(Failure),
+    /// A reliable client has a new socket at this node.
+    Resumed(usize),
+    /// A reliable client drops its socket.
+    Dropped,
+    /// A reliable client has lost its socket, perhaps with a close code.
+    Lost(Option<u16>),
+    /// The client stops reading for a moment.
+    Paused,
+    /// The client ends its connection.
+    Left,
+    /// The connection has ended against the client's will.
+    Ended(Option<u16>, String),
+    /// The message of a call, and its position.
+    Message(Time, Option<String>),
+    /// A key, and the call that has set it. `None` removes the key.
+    Value(String, Option<Time>),
+    Notice(Notice),
+    /// The stream that began with this call has ended without an error.
+    StreamCompleted(Time),
+    /// A frame that the protocol does not allow here.
+    Garbled(String),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Notice {
+    pub name: String,
+    pub topic: Target,
+    pub position: Option<String>,
+    pub reason: String,
+    pub users: Vec<String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Invocation {
+    pub id: String,
+    pub route: String,
+    /// The connection of a `$connect`, or the call of a message.
+    pub origin: Option<Time>,
+    pub run: String,
+    pub reason: String,
+    /// The backend's answer.
+    pub status: u16,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Target {
+    Connection(Time),
+    User(String),
+    Group(String),
+    Stage,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Call {
+    pub operation: Operation,
+    pub target: Target,
+    pub cell: usize,
+    /// The connection that makes the call. `None` for a backend.
+    pub client: Option<Time>,
+    /// Calls with the same value share a stream or a socket, which keeps their order.
+    pub stream: Option<Time>,
+    /// The variants of the operation that this call uses.
+    pub features: Vec<Feature>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Operation {
+    /// A post or a publish.
+    Send {
+        except: Option<Time>,
+    },
+    SetValue(String),
+    RemoveValue(String),
+    Add(String),
+    Remove(String),
+    Close,
+    List,
+    Revoke {
+        issued_before_s: u64,
+    },
+    Block,
+    Lift,
+    /// A client's message that must select this route.
+    Request(String),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Failure {
+    pub node: usize,
+    /// The reason or status in the answer, or else [`TIMEOUT`] or [`TRANSPORT`].
+    pub status: String,
+    pub detail: String,
+    pub took: Time,
+}
+
+/// The caller has stopped waiting.
+pub const TIMEOUT: &str = "TIMEOUT";
+/// The caller's socket has failed.
+pub const TRANSPORT: &str = "TRANSPORT";
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Reply {
+    pub outcome: Outcome,
+    pub node: usize,
+    pub rejected: u64,
+    pub unknown_nodes: u32,
+    pub absent_cells: u32,
+    pub position: String,
+    pub has_arrived: bool,
+    pub members: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    #[default]
+    Succeeded,
+    /// The call has had no effect.
+    Rejected,
+    Unknown,
+}
+
+/// The kind of a fault, in the terms of the guarantees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Effect {
+    /// Nobody may notice it.
+    Harmless,
+    /// Calls may fail, but nothing is lost.
+    Slowness,
+    /// This node shuts down in order, and starts again.
+    Restart(usize),
+    /// This node is frozen or cut off, or its disk hangs.
+    Silence(usize),
+    Crash(usize),
+    BackendFails,
+    /// A cell cannot reach another.
+    CellsApart,
+}
+
+impl History {
+    pub fn new(plan: &Plan) -> History {
+        let first = Record { at: 0, event: Event::Plan(plan.clone()) };
+        History { began: Instant::now(), records: Mutex::new(vec![first]) }
+    }
+
+    pub fn record(&self, event: Event) -> Time {
+        let mut records = self.records.lock();
+        let at = self.now().max(records.last().map_or(0, |last| last.at + 1));
+        records.push(Record { at, event });
+        at
+    }
+
+    pub fn now(&self) -> Time {
+        micros(self.began.elapsed())
+    }
+
+    pub fn records(&self) -> Vec<Record> {
+        self.records.lock().clone()
+    }
+}
+
+impl ClientKind {
+    pub fn feature(self) -> Feature {
+        match self {
+            ClientKind::Plain => Feature::PlainClients,
+            ClientKind::Envelope => Feature::EnvelopeClients,
+            ClientKind::EventStream => Feature::EventStreams,
+            ClientKind::Hub => Feature::HubClients,
+            ClientKind::Reliable => Feature::ReliableClients,
+        }
+    }
+
+    pub fn uses_hub(self) -> bool {
+        matches!(self, ClientKind::Hub | ClientKind::Reliable)
+    }
+}
+
+impl Call {
+    /// A backend's call without options.
+    pub fn new(cell: usize, operation: Operation, target: Target) -> Call {
+        Call { operation, target, cell, client: None, stream: None, features: Vec::new() }
+    }
+
+    pub fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+}
+
+impl Failure {
+    /// The code that has made the attempt adds the node and the duration.
+    pub fn new(status: impl Into<String>, detail: impl Into<String>) -> Failure {
+        Failure { node: 0, status: status.into(), detail: detail.into(), took: 0 }
+    }
+
+    /// Whether a failed or slow node can cause it.
+    pub fn is_temporary(&self) -> bool {
+        let of_sockets = [TIMEOUT, TRANSPORT, "429", "503", "504"];
+        let of_nodes = ["OWNER_UNREACHABLE", "NO_QUORUM", "FENCED", "DRAINING", "OUTCOME_UNKNOWN"];
+        let of_others = ["HISTORY_UNREACHABLE", "CELL_UNREACHABLE", "BUSY", "OVERLOADED"];
+        let of_frames = ["InternalServerError", "Internal server error"];
+        [&of_sockets[..], &of_nodes, &of_others, &of_frames].concat().contains(&&*self.status)
+    }
+}
+
+pub fn micros(duration: Duration) -> Time {
+    Time::try_from(duration.as_micros()).expect("the time fits")
+}

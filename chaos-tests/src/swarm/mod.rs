@@ -1,0 +1,152 @@
+//! The swarm test: real nodes under a random mix of features and faults.
+//!
+//! ```text
+//! seed ──> plan ──> workload ──> history ──> check
+//!            └────> site ───────────┘  └───> coverage
+//! ```
+//!
+//! A seed repeats the plan and the faults, but not the timing. So a failed run keeps its history.
+
+pub mod check;
+pub mod config;
+pub mod coverage;
+pub mod history;
+pub mod plan;
+mod site;
+pub mod workload;
+
+use std::net::Ipv4Addr;
+use std::panic::AssertUnwindSafe;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::time::sleep;
+
+use self::check::Violation;
+use self::history::{Event, Record};
+use self::plan::{Feature, NETWORK_FAULTS, Plan};
+pub use self::site::is_healthy;
+use self::site::{Fault, Site};
+use self::workload::Workload;
+use crate::chance::Chance;
+use crate::hosts::{Host, Hosts};
+use crate::{PATIENCE, within};
+
+pub struct Report {
+    pub records: Vec<Record>,
+    pub violations: Vec<Violation>,
+}
+
+struct Run<'a> {
+    plan: &'a Plan,
+    chance: Chance,
+    workload: Workload,
+    site: Site,
+}
+
+/// Runs a plan with this many rounds of faults. A failure leaves its history and logs in `folder`.
+pub fn run(plan: &Plan, rounds: usize, folder: &Path) -> Report {
+    if plan.among(&NETWORK_FAULTS).is_empty() {
+        let runtime = tokio::runtime::Runtime::new().expect("the runtime can be created");
+        return runtime.block_on(Box::pin(run_on(None, plan, rounds, folder)));
+    }
+    let hosts = Arc::new(Hosts::build(plan.cells.len()));
+    hosts.run_outside(|| Box::pin(run_on(Some(hosts.clone()), plan, rounds, folder)))
+}
+
+async fn run_on(hosts: Option<Arc<Hosts>>, plan: &Plan, rounds: usize, folder: &Path) -> Report {
+    let ip = hosts.as_ref().map_or(Ipv4Addr::LOCALHOST.into(), |all| all.address(Host::Outside));
+    let workload = Workload::new(plan.clone(), ip).await;
+    let site = Site::start(plan, hosts, workload.backend_url()).await;
+    let mut run = Run { plan, chance: Chance::new(plan.seed).fork().fork(), workload, site };
+    // The harness panics if a node does not start, stop or recover.
+    let played = AssertUnwindSafe(Box::pin(run.play(rounds))).catch_unwind().await;
+    let panic = played.err().map(|panic| panic.downcast_ref().cloned().unwrap_or_default());
+    for text in run.site.panics().into_iter().chain(panic) {
+        run.workload.history().record(Event::Broken(text));
+    }
+    let records = run.workload.history().records();
+    let violations = check::check(&records);
+    if !violations.is_empty() {
+        std::fs::create_dir_all(folder).expect("the folder can be created");
+        crate::history::save(&records, &folder.join("history.jsonl")).expect("the disk has room");
+        run.site.keep_files(folder).expect("the disk has room");
+    }
+    Report { records, violations }
+}
+
+impl Run<'_> {
+    async fn play(&mut self, rounds: usize) {
+        self.await_health().await;
+        self.workload.start(self.site.listeners());
+        self.workload.recover().await;
+        for _ in 0..rounds {
+            sleep(self.chance.around(Duration::from_secs(1))).await;
+            self.round().await;
+            self.await_health().await;
+            self.workload.recover().await;
+            // The nodes may have noticed the fault only meanwhile.
+            self.await_health().await;
+            if !self.workload.violations().await.is_empty() {
+                return;
+            }
+        }
+        self.workload.finish().await;
+    }
+
+    async fn round(&mut self) {
+        let mut begun = Vec::new();
+        for fault in self.choose_faults() {
+            let name = self.workload.begin_fault(&format!("{:?}", fault.kind), fault.effect());
+            if fault.kind == Feature::FailBackend {
+                self.workload.set_backend_fails(true);
+            }
+            self.site.begin(fault).await;
+            begun.push((fault, name));
+            // The durations surround the times after which a node is suspected, paused and evicted.
+            let ms = self.chance.pick(&[100, 600, 1500, 1500, 2500, 4000, 6000]);
+            sleep(Duration::from_millis(ms + self.chance.below(ms / 2))).await;
+        }
+        self.workload.set_backend_fails(false);
+        // A shutdown may wait for the end of the other fault.
+        begun.sort_by_key(|(fault, _)| fault.kind == Feature::Restart);
+        for (fault, name) in begun {
+            self.site.end(fault).await;
+            self.workload.end_fault(name);
+        }
+    }
+
+    fn choose_faults(&mut self) -> Vec<Fault> {
+        use Feature::{DifferingRules, LoseDisk, Overlaps, SlowDisks};
+        let plan = self.plan;
+        let mut candidates = Vec::new();
+        for kind in plan.features.iter().copied().filter(|feature| feature.is_fault()) {
+            let needs_peers = [LoseDisk, DifferingRules].contains(&kind);
+            let fits = |node: &usize| !needs_peers || plan.nodes_of(plan.cells[*node]).len() > 1;
+            candidates.extend((0..plan.cells.len()).filter(fits).map(|node| Fault { kind, node }));
+        }
+        let count = if plan.has(Overlaps) && self.chance.coin() { 2 } else { 1 };
+        let mut faults = Vec::new();
+        while faults.len() < count && !candidates.is_empty() {
+            let fault = self.chance.pick(&candidates);
+            faults.push(fault);
+            candidates.retain(|other| other.node != fault.node);
+            // A cluster can have only one fault of each of these sets.
+            for set in [&NETWORK_FAULTS[..], &[LoseDisk], &[SlowDisks], &[DifferingRules]] {
+                candidates.retain(|other| !set.contains(&fault.kind) || !set.contains(&other.kind));
+            }
+        }
+        faults
+    }
+
+    async fn await_health(&self) {
+        let healthy = async {
+            while !self.site.is_healthy().await {
+                sleep(PATIENCE / 200).await;
+            }
+        };
+        within("healthy nodes", healthy).await;
+    }
+}

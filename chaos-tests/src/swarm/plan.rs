@@ -1,0 +1,282 @@
+//! The choices of one run. A seed leaves many features out, so that the others meet more often.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use self::Feature::*;
+use super::history::{ClientKind, Target};
+use crate::chance::Chance;
+
+/// Combinations with known bugs. A seed selects none of them, unless [`Choices`] allow it.
+pub const KNOWN_BUGS: &[&[Feature]] = &[
+    // A ban misses connections that `$connect` has renamed.
+    &[Renames, Revocations],
+    &[Renames, Blocks],
+    // A block can lose the last message and the close code.
+    &[ReliableClients, Blocks],
+    // After a gap between cells, histories are emptied or reordered, and calls arrive late.
+    &[AllCells, CutCellLink],
+    &[AllCells, ResetCellLink],
+    &[AllCells, Freeze],
+];
+
+pub const USERS: [&str; 4] = ["ann", "ben", "cat", "dan"];
+pub const USERS_WITH_HISTORY: [&str; 2] = ["ann", "ben"];
+pub const PLAIN_GROUPS: [&str; 2] = ["chat-0", "chat-1"];
+pub const HISTORY_GROUPS: [&str; 2] = ["kept-0", "kept-1"];
+pub const PRESENCE_GROUPS: [&str; 2] = ["chat-0", "kept-0"];
+pub const VALUES_GROUP: &str = "values";
+
+/// Anything that a run can have or lack: a kind of client, an operation, a setting or a fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
+pub enum Feature {
+    PlainClients,
+    EnvelopeClients,
+    EventStreams,
+    HubClients,
+    ReliableClients,
+
+    /// Clients call routes.
+    Requests,
+    /// Clients close their connections and open new ones, of which `$connect` rejects some.
+    Churn,
+    /// Reliable clients drop their sockets, and resume at any node.
+    Reconnects,
+    SlowReaders,
+    ClientJoins,
+    ClientSends,
+    ClientStreams,
+    /// `$connect` gives a client another user than its token has.
+    Renames,
+
+    Posts,
+    HttpPosts,
+    WaitFor,
+    Publishes,
+    /// `PostToConnections` and `PublishMany`.
+    CallStreams,
+    Exclusions,
+    LargeMessages,
+    /// Backends add connections to groups, and remove them.
+    GroupChanges,
+    Closes,
+    Lists,
+    Watches,
+    Arrivals,
+    Revocations,
+    Blocks,
+    /// Some messages get only one attempt, with or without an idempotency key.
+    SingleAttempts,
+    /// Some attempts are given up after milliseconds, and may still arrive.
+    LateAttempts,
+
+    Copies,
+    Histories,
+    ShortHistories,
+    Values,
+    Versions,
+    Presence,
+    SmallQueues,
+    Balance,
+    Cells,
+    AllCells,
+    LastRelease,
+    /// Two faults at the same time.
+    Overlaps,
+
+    // All further variants are faults.
+    Kill,
+    Restart,
+    Freeze,
+    LoseDisk,
+    HangDisk,
+    SlowDisks,
+    Isolate,
+    BreakLink,
+    LoseDatagrams,
+    DelayDatagrams,
+    Reload,
+    /// One node reloads a file that lacks the histories.
+    DifferingRules,
+    FailBackend,
+    CutCellLink,
+    ResetCellLink,
+}
+
+/// Faults that need network namespaces, and therefore root.
+pub const NETWORK_FAULTS: [Feature; 4] = [Isolate, BreakLink, LoseDatagrams, DelayDatagrams];
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    pub seed: u64,
+    pub features: BTreeSet<Feature>,
+    /// The cell of each node. Nodes are numbered through all cells.
+    pub cells: Vec<usize>,
+    pub clients: usize,
+    pub callers: usize,
+    /// The mean pause between two calls of a backend. Clients pause five times as long.
+    pub pause: Duration,
+}
+
+/// Limits what a seed may select.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct Choices {
+    /// Features and faults that each run has, as far as they fit its others
+    #[arg(long, value_delimiter = ',')]
+    pub with: Vec<Feature>,
+    /// Features and faults that no run has
+    #[arg(long, value_delimiter = ',', hide_possible_values = true)]
+    pub without: Vec<Feature>,
+    /// Also select the combinations with known bugs
+    #[arg(long)]
+    pub known_bugs: bool,
+}
+
+impl Feature {
+    pub fn is_fault(self) -> bool {
+        self >= Kill
+    }
+
+    /// Whether one cluster can have both.
+    pub fn fits(self, other: Feature) -> bool {
+        let excludes = |one, other| match one {
+            AllCells if [Values, Versions, Presence, Watches].contains(&other) => true,
+            AllCells | Cells | CutCellLink | ResetCellLink => NETWORK_FAULTS.contains(&other),
+            _ => false,
+        };
+        !excludes(self, other) && !excludes(other, self)
+    }
+
+    /// The feature without which this one has no effect.
+    fn needs(self) -> Option<Feature> {
+        match self {
+            Reconnects | Copies | Balance => Some(ReliableClients),
+            HttpPosts | WaitFor => Some(Posts),
+            ShortHistories | Arrivals | DifferingRules => Some(Histories),
+            Versions => Some(Values),
+            AllCells | CutCellLink | ResetCellLink => Some(Cells),
+            _ => None,
+        }
+    }
+
+    fn percent(self) -> u64 {
+        match self {
+            ReliableClients | Requests | Posts | Publishes => 85,
+            Copies | Histories | GroupChanges | ClientJoins | AllCells => 70,
+            Kill | Restart | Freeze | CutCellLink | ResetCellLink => 60,
+            Cells | Overlaps | Balance | ShortHistories | LateAttempts | Isolate => 30,
+            SmallQueues | LastRelease | LargeMessages => 20,
+            _ if self.is_fault() => 20,
+            _ => 50,
+        }
+    }
+}
+
+impl Plan {
+    /// A plan for a test that has its own cluster and faults.
+    pub fn fixed(nodes: usize, features: &[Feature]) -> Plan {
+        Plan {
+            seed: 0,
+            features: features.iter().copied().collect(),
+            cells: vec![0; nodes],
+            clients: nodes * 2,
+            callers: 2,
+            pause: Duration::from_millis(100),
+        }
+    }
+
+    pub fn random(seed: u64, choices: &Choices) -> Plan {
+        let mut chance = Chance::new(seed);
+        let mut plan = Plan { seed, ..Plan::fixed(0, &[]) };
+        plan.features = select(&mut chance, choices);
+        if plan.client_kinds().is_empty() {
+            plan.features.insert(PlainClients);
+        }
+        let sizes: &[&[usize]] = if plan.has(Cells) {
+            &[&[1, 1], &[3, 1], &[3, 1], &[3, 3], &[1, 1, 1]]
+        } else {
+            &[&[1], &[3], &[3], &[3], &[3], &[3], &[3], &[4], &[4], &[5]]
+        };
+        for (cell, nodes) in chance.pick(sizes).iter().enumerate() {
+            plan.cells.extend(vec![cell; *nodes]);
+        }
+        plan.clients = chance.pick(&[6, 12, 12, 18]);
+        plan.callers = 6;
+        plan.pause = Duration::from_millis(chance.pick(&[60, 120, 200]));
+        plan
+    }
+
+    pub fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    /// Those of these features that the plan has.
+    pub fn among(&self, features: &[Feature]) -> Vec<Feature> {
+        features.iter().copied().filter(|feature| self.has(*feature)).collect()
+    }
+
+    pub fn cell_count(&self) -> usize {
+        self.cells.last().map_or(0, |last| last + 1)
+    }
+
+    pub fn nodes_of(&self, cell: usize) -> Vec<usize> {
+        (0..self.cells.len()).filter(|node| self.cells[*node] == cell).collect()
+    }
+
+    /// Every second entry is the reliable kind, because it has the most promises.
+    pub fn client_kinds(&self) -> Vec<ClientKind> {
+        use ClientKind::{Envelope, EventStream, Hub, Plain, Reliable};
+        let is_used = |kind: &ClientKind| self.has(kind.feature());
+        let others = [Plain, Envelope, EventStream, Hub].into_iter().filter(is_used);
+        let mut kinds: Vec<_> = others.flat_map(|kind| [Reliable, kind]).collect();
+        if kinds.is_empty() {
+            kinds.push(Reliable);
+        }
+        kinds.retain(is_used);
+        kinds
+    }
+
+    pub fn groups(&self) -> Vec<&'static str> {
+        let mut groups = PLAIN_GROUPS.to_vec();
+        if self.has(Histories) {
+            groups.extend(HISTORY_GROUPS);
+        }
+        if self.has(Values) {
+            groups.push(VALUES_GROUP);
+        }
+        groups
+    }
+
+    /// Whether the target keeps messages. Latest values do not count.
+    pub fn has_history(&self, target: &Target) -> bool {
+        let is_named = match target {
+            Target::Group(name) => HISTORY_GROUPS.contains(&&**name),
+            Target::User(name) => USERS_WITH_HISTORY.contains(&&**name),
+            Target::Connection(_) | Target::Stage => false,
+        };
+        is_named && self.has(Histories)
+    }
+}
+
+fn select(chance: &mut Chance, choices: &Choices) -> BTreeSet<Feature> {
+    let mut features: BTreeSet<_> = Feature::value_variants().iter().copied().collect();
+    features.retain(|one| chance.below(100) < one.percent() || choices.with.contains(one));
+    features.retain(|one| !choices.without.contains(one));
+    let drawn = features.clone();
+    features.retain(|one| one.needs().is_none_or(|needed| drawn.contains(&needed)));
+    for topology in [Cells, AllCells] {
+        if features.contains(&topology) {
+            features.retain(|one| one.fits(topology));
+        }
+    }
+    for bug in KNOWN_BUGS {
+        if !choices.known_bugs && bug.iter().all(|one| features.contains(one)) {
+            let spare = if bug[0] == ReliableClients { &bug[1..] } else { bug };
+            features.remove(&chance.pick(spare));
+        }
+    }
+    features
+}

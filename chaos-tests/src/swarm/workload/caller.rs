@@ -1,0 +1,137 @@
+//! Makes a backend's calls at the nodes of one cell, and repeats them as the manual advises.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+
+use super::api::Attempt;
+use super::{Shared, attempt};
+use crate::chance::Chance;
+use crate::swarm::history::{
+    Call, Event, Failure, Operation, Outcome, Reply, Target, Time, micros,
+};
+use crate::swarm::plan::Feature;
+
+const MESSAGE_ATTEMPT_MAX: Duration = Duration::from_secs(2);
+const CHANGE_ATTEMPT_MAX: Duration = Duration::from_secs(8);
+/// Shorter than the two minutes for which nodes keep an idempotency key.
+const CALL_MAX: Duration = Duration::from_secs(100);
+const AVOID_FOR: Duration = Duration::from_secs(2);
+
+pub(super) struct Caller {
+    shared: Arc<Shared>,
+    chance: Chance,
+    /// When a call has last failed at each node.
+    failed_at: BTreeMap<usize, Instant>,
+}
+
+impl Caller {
+    pub(super) fn new(shared: Arc<Shared>, chance: Chance) -> Caller {
+        Caller { shared, chance, failed_at: BTreeMap::new() }
+    }
+
+    /// Returns the name of the call.
+    pub(super) async fn call(&mut self, call: &Call) -> Time {
+        let node = self.choose_node(call.cell);
+        self.call_at(node, call).await
+    }
+
+    /// Makes the first attempt at this node.
+    pub(super) async fn call_at(&mut self, mut node: usize, call: &Call) -> Time {
+        let shared = self.shared.clone();
+        let name = shared.history.record(Event::Call(call.clone()));
+        let began = Instant::now();
+        let is_single = call.has(Feature::SingleAttempts);
+        let has_key = !is_single || self.chance.coin();
+        let mut reply = Reply { outcome: Outcome::Rejected, ..Reply::default() };
+        for number in 1.. {
+            let time_max = self.time_max(call, number);
+            let number = has_key.then_some(number);
+            let one = Attempt { shared: &shared, node: shared.node(node), name, call, number };
+            let failure = match attempt(node, time_max, Box::pin(one.make())).await {
+                Ok(success) => {
+                    reply = success;
+                    break;
+                }
+                Err(failure) => failure,
+            };
+            if outcome_of(call, &failure) == Outcome::Unknown {
+                reply.outcome = Outcome::Unknown;
+            }
+            let is_temporary = failure.is_temporary();
+            shared.history.record(Event::Failed(name, failure));
+            if is_temporary {
+                self.failed_at.insert(node, Instant::now());
+            }
+            if is_single || !is_temporary {
+                break;
+            }
+            if began.elapsed() > CALL_MAX {
+                shared.history.record(Event::Broken(format!("the call {name} keeps failing")));
+                break;
+            }
+            sleep(began.elapsed().min(Duration::from_secs(1)) / 4).await;
+            node = self.choose_node(call.cell);
+        }
+        shared.history.record(Event::Done(name, Reply { node, ..reply }));
+        name
+    }
+
+    /// Makes a call several times in one stream, without repetitions.
+    pub(super) async fn stream(&mut self, mut call: Call) {
+        let node = self.choose_node(call.cell);
+        let shared = &*self.shared;
+        call.stream = Some(self.chance.below(1 << 50));
+        let begin = |_| shared.history.record(Event::Call(call.clone()));
+        let names: Vec<_> = (0..2 + self.chance.below(4)).map(begin).collect();
+        let began = Instant::now();
+        let all = Attempt { shared, node: shared.node(node), name: 0, call: &call, number: None };
+        let answers = attempt(node, MESSAGE_ATTEMPT_MAX, Box::pin(all.stream(&names))).await;
+        let answers = answers.unwrap_or_else(|failure| vec![Err(failure); names.len()]);
+        for (name, answer) in names.into_iter().zip(answers) {
+            let reply = answer.unwrap_or_else(|failure| {
+                let outcome = outcome_of(&call, &failure);
+                let failure = Failure { node, took: micros(began.elapsed()), ..failure };
+                shared.history.record(Event::Failed(name, failure));
+                Reply { outcome, ..Reply::default() }
+            });
+            shared.history.record(Event::Done(name, Reply { node, ..reply }));
+        }
+    }
+
+    fn choose_node(&mut self, cell: usize) -> usize {
+        let all = self.shared.plan.nodes_of(cell);
+        let mut good = all.clone();
+        good.retain(|node| self.failed_at.get(node).is_none_or(|at| at.elapsed() > AVOID_FOR));
+        self.chance.pick(if good.is_empty() { &all } else { &good })
+    }
+
+    /// Later attempts wait longer, so that a slow cluster can answer.
+    fn time_max(&mut self, call: &Call, number: u32) -> Duration {
+        if number == 1 && call.has(Feature::LateAttempts) {
+            return Duration::from_millis(self.chance.pick(&[1, 5, 30, 300]));
+        }
+        match call.operation {
+            Operation::Send { .. } if number <= 3 => MESSAGE_ATTEMPT_MAX,
+            _ => CHANGE_ATTEMPT_MAX,
+        }
+    }
+}
+
+/// The knowledge that the API promises after an error.
+fn outcome_of(call: &Call, failure: &Failure) -> Outcome {
+    let is_post =
+        matches!((&call.operation, &call.target), (Operation::Send { .. }, Target::Connection(_)));
+    match &*failure.status {
+        "DRAINING" | "OVERLOADED" | "CLIENT_TOO_SLOW" | "HISTORY_UNREACHABLE" => Outcome::Rejected,
+        "CONNECTION_GONE" | "OWNER_UNREACHABLE" | "NO_QUORUM" | "FENCED" | "BUSY"
+        | "CELL_UNREACHABLE" | "503"
+            if is_post =>
+        {
+            Outcome::Rejected
+        }
+        _ => Outcome::Unknown,
+    }
+}

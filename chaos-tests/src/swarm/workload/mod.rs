@@ -1,0 +1,288 @@
+//! The clients and backends of a plan. They only act and record: [`check`] judges the history.
+//!
+//! A test creates a workload, starts nodes with its [API](Workload::api) and the principal
+//! [`backend_principal`](crate::cells::backend_principal), and then starts the workload. It
+//! announces each fault, and calls [`Workload::recover`] before the next.
+
+mod api;
+mod application;
+mod backend;
+mod caller;
+mod client;
+mod session;
+mod socket;
+mod stalls;
+mod watcher;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use posthorn_proto::v1::GetConnectionRequest;
+use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
+use serde_json::Value;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::transport::{Channel, Endpoint};
+
+use self::application::Application;
+pub use self::backend::UNWELCOME;
+use self::caller::Caller;
+use self::client::Client;
+use super::check::{Violation, check};
+use super::config;
+use super::history::{
+    Call, ClientKind, Effect, Event, Failure, History, Login, Operation, Record, TIMEOUT, Target,
+    Time, micros,
+};
+use super::plan::{Feature, PLAIN_GROUPS, Plan, VALUES_GROUP};
+use crate::cells::TOKEN;
+use crate::chance::Chance;
+use crate::load::Listeners;
+use crate::server::{Serving, serve_router};
+use crate::{PATIENCE, authorized};
+
+/// The code with which backends close connections.
+pub const CLOSE_CODE: u16 = 4001;
+/// A block lasts this long, unless it is lifted.
+pub const BLOCK_S: u32 = 10;
+pub const STREAM_PIECES: usize = 3;
+const POLL: Duration = Duration::from_millis(100);
+
+/// Dropping it cuts all sockets.
+pub struct Workload {
+    shared: Arc<Shared>,
+    backend: Serving,
+    applications: JoinSet<()>,
+    others: JoinSet<()>,
+}
+
+struct Shared {
+    plan: Plan,
+    history: History,
+    nodes: Mutex<BTreeMap<usize, Node>>,
+    /// The current connection of each client.
+    clients: Vec<Mutex<Option<Connected>>>,
+    /// The IDs that `$connect` has reported.
+    ids: Mutex<BTreeMap<Time, String>>,
+    backend_fails: AtomicBool,
+    /// Clients and backends begin nothing new.
+    rest: CancellationToken,
+    leave: CancellationToken,
+}
+
+#[derive(Clone)]
+struct Node {
+    listeners: Listeners,
+    channel: Channel,
+}
+
+#[derive(Clone)]
+struct Connected {
+    connection: Time,
+    login: Login,
+    newest_message: Time,
+}
+
+impl Workload {
+    /// Starts only the backend, at an address that the nodes can reach.
+    pub async fn new(plan: Plan, ip: IpAddr) -> Workload {
+        let shared = Arc::new(Shared {
+            history: History::new(&plan),
+            nodes: Mutex::default(),
+            clients: (0..plan.clients).map(|_| Mutex::default()).collect(),
+            ids: Mutex::default(),
+            backend_fails: AtomicBool::new(false),
+            rest: CancellationToken::new(),
+            leave: CancellationToken::new(),
+            plan,
+        });
+        let router = Router::new().fallback(backend::answer).with_state(shared.clone());
+        let backend = Serving::start_at((ip, 0).into(), |at| serve_router(at, router)).await;
+        Workload { shared, backend, applications: JoinSet::new(), others: JoinSet::new() }
+    }
+
+    /// A line of the section `apis`.
+    pub fn api(&self) -> String {
+        format!("  {}: {}\n", config::NAME, config::api(&self.shared.plan, &self.backend_url()))
+    }
+
+    pub fn backend_url(&self) -> String {
+        self.backend.url()
+    }
+
+    pub fn history(&self) -> &History {
+        &self.shared.history
+    }
+
+    /// Starts the clients and backends. The nodes must keep their addresses when they restart.
+    pub fn start(&mut self, nodes: impl IntoIterator<Item = Listeners>) {
+        let shared = &self.shared;
+        for (node, listeners) in nodes.into_iter().enumerate() {
+            let api = Endpoint::from_shared(format!("http://{}", listeners.api)).expect("a URL");
+            let channel = api.connect_timeout(Duration::from_secs(2)).connect_lazy();
+            shared.nodes.lock().insert(node, Node { listeners, channel });
+        }
+        let mut chance = Chance::new(shared.plan.seed).fork();
+        for number in 0..shared.plan.clients {
+            self.others.spawn(Client::new(shared.clone(), number, chance.fork()).run());
+        }
+        for number in 0..shared.plan.callers {
+            self.applications.spawn(Application::new(shared.clone(), number, chance.fork()).run());
+        }
+        if shared.plan.has(Feature::Watches) {
+            self.others.spawn(watcher::run(shared.clone(), chance.pick(&PLAIN_GROUPS)));
+        }
+        self.others.spawn(stalls::watch(shared.clone()));
+    }
+
+    /// Call this before the fault begins.
+    pub fn begin_fault(&self, name: &str, effect: Effect) -> Time {
+        self.history().record(Event::Fault { name: name.to_owned(), effect })
+    }
+
+    pub fn end_fault(&self, fault: Time) {
+        self.history().record(Event::FaultEnded(fault));
+    }
+
+    pub fn set_backend_fails(&self, fails: bool) {
+        self.shared.backend_fails.store(fails, Ordering::SeqCst);
+    }
+
+    /// Waits until each client gets a post, and has its second copy. Call it once the nodes are
+    /// [healthy](super::is_healthy). Faults that have ended excuse nothing afterwards.
+    pub async fn recover(&self) {
+        let probe = async |number| {
+            if timeout(PATIENCE, self.probe(number)).await.is_err() {
+                let connection = self.shared.clients[number].lock().clone();
+                let connection = connection.map(|client| client.connection);
+                let text = format!("client {number} has not recovered: connection {connection:?}");
+                self.history().record(Event::Broken(text));
+            }
+        };
+        stream::iter(0..self.shared.plan.clients).for_each_concurrent(32, probe).await;
+        self.history().record(Event::Recovered);
+    }
+
+    /// Stops the load, and uses each group through each node once more. Then all clients leave.
+    /// Returns the violations in the whole history.
+    pub async fn finish(&mut self) -> Vec<Violation> {
+        let plan = &self.shared.plan;
+        self.shared.rest.cancel();
+        std::mem::take(&mut self.applications).join_all().await;
+        self.recover().await;
+        let mut caller = Caller::new(self.shared.clone(), Chance::new(0));
+        for (node, cell) in plan.cells.iter().enumerate() {
+            for group in plan.groups().into_iter().filter(|group| *group != VALUES_GROUP) {
+                let send = Operation::Send { except: None };
+                caller.call_at(node, &Call::new(*cell, send, Target::Group(group.into()))).await;
+            }
+        }
+        let violations = self.reach(Event::AtRest).await;
+        if !violations.is_empty() {
+            return violations;
+        }
+        self.shared.leave.cancel();
+        self.reach(Event::Finished).await
+    }
+
+    /// The violations so far.
+    pub async fn violations(&self) -> Vec<Violation> {
+        check_aside(self.history().records()).await
+    }
+
+    /// Records an event as soon as its promises hold, or else after a long wait.
+    async fn reach(&self, event: Event) -> Vec<Violation> {
+        let began = Instant::now();
+        let violations = self.violations().await;
+        if !violations.is_empty() {
+            return violations;
+        }
+        loop {
+            sleep(POLL + began.elapsed() / 3).await;
+            let mut records = self.history().records();
+            records.push(Record { at: self.history().now() + 1, event: event.clone() });
+            let violations = check_aside(records).await;
+            if violations.is_empty() || began.elapsed() > PATIENCE {
+                self.history().record(event);
+                return violations;
+            }
+        }
+    }
+
+    async fn probe(&self, number: usize) {
+        let mut caller = Caller::new(self.shared.clone(), Chance::new(number as u64));
+        let mut posted = None;
+        loop {
+            let client = self.shared.clients[number].lock().clone();
+            if let Some(client) = client {
+                let has_post = posted.is_some_and(|call| client.newest_message >= call);
+                if has_post && self.is_protected(&client).await == Some(true) {
+                    return;
+                }
+                if !has_post {
+                    let cell = self.shared.plan.cells[client.login.node];
+                    let target = Target::Connection(client.connection);
+                    let post = Call::new(cell, Operation::Send { except: None }, target);
+                    posted.get_or_insert(caller.call(&post).await);
+                }
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    /// Whether a connection has as many copies as it should.
+    async fn is_protected(&self, client: &Connected) -> Option<bool> {
+        let plan = &self.shared.plan;
+        if client.login.kind != ClientKind::Reliable {
+            return Some(true);
+        }
+        let connection = client.connection;
+        let nodes = plan.nodes_of(plan.cells[client.login.node]);
+        let node = self.shared.node(Chance::new(self.history().now()).pick(&nodes));
+        let request = GetConnectionRequest { connection_id: self.shared.id_of(connection) };
+        let mut service = ConnectionServiceClient::new(node.channel);
+        let found = timeout(POLL * 20, service.get_connection(authorized(TOKEN, request))).await;
+        let found = found.ok()?.ok()?.into_inner().connection?;
+        let standby = found.session?.standby_node_id;
+        self.history().record(Event::Located { connection, owner: found.node_id, standby });
+        Some(standby.is_some() || !plan.has(Feature::Copies) || nodes.len() == 1)
+    }
+}
+
+impl Shared {
+    fn node(&self, node: usize) -> Node {
+        self.nodes.lock()[&node].clone()
+    }
+
+    /// Empty if `$connect` was not called.
+    fn id_of(&self, connection: Time) -> String {
+        self.ids.lock().get(&connection).cloned().unwrap_or_default()
+    }
+}
+
+/// Checks on another thread, so that the clients go on.
+async fn check_aside(records: Vec<Record>) -> Vec<Violation> {
+    spawn_blocking(move || check(&records)).await.expect("the checkers do not panic")
+}
+
+/// Limits the time of an attempt, and adds its node and duration to a failure.
+async fn attempt<T>(
+    node: usize,
+    time_max: Duration,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let began = Instant::now();
+    let result = timeout(time_max, work).await.unwrap_or_else(|_| Err(Failure::new(TIMEOUT, "")));
+    result.map_err(|failure| Failure { node, took: micros(began.elapsed()), ..failure })
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}

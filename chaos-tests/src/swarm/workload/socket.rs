@@ -1,0 +1,126 @@
+//! A client's WebSocket or stream of server-sent events.
+
+use std::net::SocketAddr;
+
+use futures_util::{SinkExt as _, StreamExt as _};
+use http_body_util::{BodyExt as _, Empty};
+use hyper::body::{Bytes, Incoming};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use serde_json::Value;
+use tokio_tungstenite::connect_async_with_config;
+use tungstenite::client::IntoClientRequest as _;
+use tungstenite::protocol::WebSocketConfig;
+use tungstenite::{Error, Message};
+
+use super::text;
+use crate::hub_client::{RELIABLE, UNRELIABLE};
+use crate::swarm::history::{ClientKind, Failure, TRANSPORT};
+
+pub(super) enum Socket {
+    Web(Box<crate::load::Socket>),
+    Events { body: Incoming, unread: String },
+}
+
+pub(super) enum Frame {
+    Text(String),
+    /// A Ping, a Pong or a comment.
+    Control,
+    /// The close code, if there was one, and the reason.
+    End(Option<u16>, String),
+}
+
+impl Socket {
+    pub(super) async fn open(
+        edge: SocketAddr,
+        path: &str,
+        kind: ClientKind,
+    ) -> Result<Socket, Failure> {
+        if kind == ClientKind::EventStream {
+            return open_events(edge, path).await;
+        }
+        let mut request = format!("ws://{edge}{path}").into_client_request().expect("a URL");
+        if kind.uses_hub() {
+            let protocol = if kind == ClientKind::Reliable { RELIABLE } else { UNRELIABLE };
+            let protocol = protocol.parse().expect("a subprotocol is plain text");
+            request.headers_mut().insert("sec-websocket-protocol", protocol);
+        }
+        let config = WebSocketConfig::default().read_buffer_size(2048);
+        match Box::pin(connect_async_with_config(request, Some(config), true)).await {
+            Ok((socket, _)) => Ok(Socket::Web(Box::new(socket))),
+            Err(Error::Http(response)) => {
+                let body = String::from_utf8_lossy(response.body().as_deref().unwrap_or_default());
+                Err(Failure::new(response.status().as_str(), body))
+            }
+            Err(error) => Err(Failure::new(TRANSPORT, error.to_string())),
+        }
+    }
+
+    /// A failure shows at the next read.
+    pub(super) async fn send(&mut self, message: Message) {
+        if let Socket::Web(socket) = self {
+            let _ = socket.send(message).await;
+        }
+    }
+
+    /// Cancelling it loses no frame.
+    pub(super) async fn next(&mut self) -> Frame {
+        match self {
+            Socket::Events { body, unread } => next_event(body, unread).await,
+            Socket::Web(socket) => match socket.next().await {
+                Some(Ok(Message::Text(text))) => Frame::Text(text.as_str().to_owned()),
+                Some(Ok(Message::Close(Some(close)))) => {
+                    Frame::End(Some(close.code.into()), close.reason.as_str().to_owned())
+                }
+                Some(Ok(_)) => Frame::Control,
+                Some(Err(error)) => Frame::End(None, error.to_string()),
+                None => Frame::End(None, String::new()),
+            },
+        }
+    }
+
+    /// Sends a Close frame, or answers that of the node.
+    pub(super) async fn close(self) {
+        if let Socket::Web(mut socket) = self {
+            let _ = socket.send(Message::Close(None)).await;
+            while let Some(Ok(_)) = socket.next().await {}
+        }
+    }
+}
+
+async fn open_events(edge: SocketAddr, path: &str) -> Result<Socket, Failure> {
+    let request = hyper::Request::get(format!("http://{edge}{path}"));
+    let request = request.header("accept", "text/event-stream").body(Empty::<Bytes>::new());
+    let client = Client::builder(TokioExecutor::new()).build_http();
+    let response = client.request(request.expect("the request is valid")).await;
+    let response = response.map_err(|error| Failure::new(TRANSPORT, format!("{error:?}")))?;
+    if response.status() != 200 {
+        return Err(Failure::new(response.status().as_str(), ""));
+    }
+    // For a browser's sake, a temporary failure is a stream that ends at once.
+    if response.headers().contains_key("content-length") {
+        return Err(Failure::new("503", "an empty stream"));
+    }
+    Ok(Socket::Events { body: response.into_body(), unread: String::new() })
+}
+
+async fn next_event(body: &mut Incoming, unread: &mut String) -> Frame {
+    let length = loop {
+        if let Some(end) = unread.find("\n\n") {
+            break end + 2;
+        }
+        let Some(Ok(chunk)) = body.frame().await else { return Frame::End(None, String::new()) };
+        unread.push_str(&String::from_utf8_lossy(&chunk.into_data().unwrap_or_default()));
+    };
+    let rest = unread.split_off(length);
+    let event = std::mem::replace(unread, rest);
+    let field = |name| event.lines().find_map(|line| line.strip_prefix(name));
+    match (field("event: "), field("data: ")) {
+        (Some("close"), Some(data)) => {
+            let close: Value = serde_json::from_str(data).unwrap_or_default();
+            Frame::End(close["code"].as_u64().map(|code| code as u16), text(&close["reason"]))
+        }
+        (_, Some(data)) => Frame::Text(data.to_owned()),
+        (_, None) => Frame::Control,
+    }
+}
