@@ -73,6 +73,8 @@ async fn run_on(hosts: Option<Arc<Hosts>>, plan: &Plan, rounds: usize, folder: &
         std::fs::create_dir_all(folder).expect("the folder can be created");
         crate::history::save(&records, &folder.join("history.jsonl")).expect("the disk has room");
         run.site.keep_files(folder).expect("the disk has room");
+        // Dropping a node that has panicked panics, too. The history already reports that.
+        let _ = std::panic::catch_unwind(AssertUnwindSafe(|| drop(run)));
     }
     Report { records, violations }
 }

@@ -73,6 +73,12 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
     match &*failure.status {
         // The checkers `finality` and `ends` judge this.
         "CONNECTION_GONE" => true,
+        "Forbidden" => match (&call.operation, connection) {
+            (Operation::Remove(group), Some(own)) => {
+                own.membership.may_be_assigned(&Target::Group(group.clone()), began, at)
+            }
+            _ => false,
+        },
         "CLIENT_TOO_SLOW" => facts.plan.has(Feature::SmallQueues),
         TIMEOUT if failure.took < ANSWER_MAX => true,
         _ if !failure.is_temporary() => false,

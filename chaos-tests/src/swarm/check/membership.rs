@@ -62,9 +62,12 @@ impl Membership {
 
     /// Whether the connection may have been a member at some moment of this time.
     pub(super) fn is_possible(&self, target: &Target, from: Time, until: Time) -> bool {
-        let removal = self.removals(target).iter().rfind(|one| one.is_certain && one.over < from);
-        let removed = removal.map_or(0, |removal| removal.began);
-        self.joins(target).iter().any(|join| join.began < until && join.over > removed)
+        self.not_undone(target, from).any(|join| join.began < until)
+    }
+
+    /// The same, by its credentials or by a backend. Its client then cannot leave.
+    pub(super) fn may_be_assigned(&self, target: &Target, from: Time, until: Time) -> bool {
+        self.not_undone(target, from).any(|join| join.began < until && !join.is_by_client)
     }
 
     /// The last join and the last removal that began before this time.
@@ -76,6 +79,13 @@ impl Membership {
 
     pub(super) fn removals(&self, target: &Target) -> &[Change] {
         self.removals.get(target).map_or(&[], Vec::as_slice)
+    }
+
+    /// The joins that no removal has certainly undone by this time.
+    fn not_undone(&self, target: &Target, time: Time) -> impl Iterator<Item = &Change> {
+        let removal = self.removals(target).iter().rfind(|one| one.is_certain && one.over < time);
+        let removed = removal.map_or(0, |removal| removal.began);
+        self.joins(target).iter().filter(move |join| join.over > removed)
     }
 
     fn joins(&self, target: &Target) -> &[Change] {

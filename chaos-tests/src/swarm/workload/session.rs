@@ -194,6 +194,8 @@ impl Session {
             if stream["error"].is_null() {
                 self.record(Seen::StreamCompleted(text(&stream["streamId"]).parse().ok()?));
             }
+        } else if frame["data"] == "" && self.shared.plan.has(Feature::ClientStreams) {
+            // This is how a plain client sees the end of a stream.
         } else {
             // A plain client's reply or error frame, which may be in an envelope.
             let inner = serde_json::from_str(&data).unwrap_or_else(|_| frame["data"].clone());
@@ -269,7 +271,8 @@ impl Session {
             failure.node = self.node;
             failure.took = self.shared.history.now().saturating_sub(call);
             self.shared.history.record(Event::Failed(call, failure));
-            self.finish(call, Outcome::Unknown);
+            let is_rejected = name == "Forbidden";
+            self.finish(call, if is_rejected { Outcome::Rejected } else { Outcome::Unknown });
         }
     }
 
