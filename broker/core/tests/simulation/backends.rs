@@ -23,6 +23,7 @@ use posthorn_core::session::Session;
 use crate::clients::{Kind, user_of};
 use crate::coverage::Happened;
 use crate::handshakes::is_visitor;
+use crate::memberships;
 use crate::world::World;
 
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -47,6 +48,8 @@ pub(crate) struct Call {
     pub(crate) attempts: u32,
     pub(crate) is_open: bool,
     succeeded_at: Option<Duration>,
+    /// The first call that began after its success.
+    followed_by: Option<CallId>,
 }
 
 /// A connection, its owner, and its number among that node's takeovers.
@@ -72,6 +75,11 @@ impl Call {
     pub(crate) fn audience(&self) -> Option<&Audience> {
         let Target::Many(audience) = &self.target else { return None };
         Some(audience)
+    }
+
+    /// Whether it had succeeded when another call began. A repetition has no place in the order.
+    pub(crate) fn precedes(&self, other: CallId) -> bool {
+        self.attempts == 1 && self.followed_by.is_some_and(|next| next <= other)
     }
 
     /// A node that a publish has not waited for may get it late, and then have other members.
@@ -138,6 +146,11 @@ impl World {
             (45..52, _) if Kind::of(id) != Kind::Plain => (one, What::Revoke(name)),
             (52, _) => (if self.chance.one_in(4) { user } else { one }, What::Close),
             (53..58, _) => (either, What::Count),
+            // Members join and leave this group all the time.
+            (58..72, _) => (
+                Target::Many(Audience::Group(memberships::GROUP.into())),
+                What::Send { progress, expires, has_key: self.chance.one_in(2) },
+            ),
             _ => (any, What::Send { progress, expires, has_key: self.chance.one_in(2) }),
         }
     }
@@ -178,6 +191,7 @@ impl World {
             attempts: 0,
             is_open,
             succeeded_at,
+            followed_by: None,
         });
         self.attempt(id);
     }
@@ -251,6 +265,7 @@ impl World {
         let next = self.calls.len();
         let call = &mut self.calls[id];
         call.succeeded_at = Some(self.now);
+        call.followed_by = Some(next);
         if call.audience().is_some() && call.attempts > 1 {
             self.coverage.count(Happened::RepeatedPublish);
         }

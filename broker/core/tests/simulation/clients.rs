@@ -47,6 +47,8 @@ pub(crate) struct Client {
     pub(crate) forbidden: BTreeSet<CallId>,
     /// The last message of each publishing run for each topic.
     latest: BTreeMap<(u64, Option<NodeRun>, Audience), CallId>,
+    /// For each topic, the received message whose call began last, at any node.
+    newest: BTreeMap<Audience, CallId>,
     /// Whether it is certain to be a member. A group that is missing here may be either.
     pub(crate) groups: BTreeMap<Arc<str>, bool>,
     pub(crate) revoked: Vec<Arc<str>>,
@@ -218,6 +220,15 @@ impl World {
             panic!("{id} has a gap: it got {call:?} before {:?}", self.calls[*missing]);
         }
         if let Some(audience) = call.audience() {
+            let newest = client.newest.entry(audience.clone()).or_default();
+            // Only the publishing run knows which nodes a publish has succeeded without.
+            let is_known = call.run.is_some_and(|run| self.truth.is_current(run));
+            assert!(
+                !(lives && is_known && call.precedes(*newest)),
+                "{id} has the wrong order: it got {call:?} after {:?}",
+                self.calls[*newest]
+            );
+            *newest = number.max(*newest);
             // A repetition has no place in the order.
             if call.attempts == 1 {
                 let before = client.latest.insert((call.life, call.run, audience.clone()), number);

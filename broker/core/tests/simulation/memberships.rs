@@ -25,7 +25,7 @@ use crate::handshakes::is_visitor;
 use crate::host::Handle;
 use crate::world::World;
 
-const GROUP: &str = "consented";
+pub(crate) const GROUP: &str = "consented";
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) type Memberships = BTreeMap<ConnectionId, Membership>;
