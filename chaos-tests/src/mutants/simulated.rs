@@ -252,6 +252,13 @@ pub(super) const BUGS: &[Mutant] = &[
         caught_by: Test::Simulation,
     },
     Mutant {
+        name: "apply-a-publish-after-its-failover",
+        file: "broker/core/src/delivery/standby/gate.rs",
+        old: "return Some(Passage::Drop);",
+        new: "return Some(Passage::Apply);",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
         name: "leave-members-at-a-silent-node",
         file: "broker/core/src/delivery/standby/fail_over.rs",
         old: "session.may_depend_on(silent)",

@@ -88,6 +88,7 @@ pub use crate::delivery::standby::Standbys;
 pub use crate::delivery::standby::copies::Copies;
 use crate::delivery::standby::fail_over::FailOver;
 use crate::delivery::standby::flush::Flushes;
+use crate::delivery::standby::gate::PublishGate;
 pub use crate::delivery::standby::leaving::Leaving;
 use crate::delivery::standby::repairs::Repairs;
 pub use crate::delivery::standby::successors::Successors;
@@ -123,6 +124,7 @@ pub struct Delivery<H: Host> {
     newest: Arc<Newest<H>>,
     repairs: Arc<Repairs<H>>,
     flushes: Arc<Flushes<H>>,
+    gate: Arc<PublishGate<H>>,
     fail_over: Arc<FailOver<H>>,
     receiver: Arc<Receiver<H>>,
 }
@@ -144,15 +146,16 @@ impl<H: Host> Delivery<H> {
             let history = HistoryClient::new(&host, &peers, &local.rules, disk);
             let readers = Readers::new(&host, &local, &history);
             let newest = Newest::new(&host, &local, &history, &readers);
-            let flushes = Flushes::new(&host, &peers, &local, &interest);
-            let standbys = Standbys::new(&host, &peers, &local, &flushes);
-            let copies = Copies::new(&host, &local, &interest, &newest, find_protocol);
+            let gate = PublishGate::new(&host, &peers);
+            let flushes = Flushes::new(&host, &peers, &local, &interest, &gate);
+            let standbys = Standbys::new(&host, &peers, &local, &flushes, &gate);
+            let copies = Copies::new(&host, &local, &interest, &newest, &gate, find_protocol);
             let fail_over = FailOver::new(&host, &peers, &local, &interest, &copies);
             let (finished, closes) =
                 (FinishedCalls::new(&host, &peers, &local), FinalCloses::new(&host, &peers));
             let commands = Commands::new(&host, &local, &interest, &newest, &finished, &closes);
             let posts = Posts::new(&host, &peers, &registry, &copies, &commands, disk);
-            let receiver = Receiver::new(&host, &local, &readers, &copies, &commands);
+            let receiver = Receiver::new(&host, &local, &readers, &copies, &commands, &gate);
             let publisher =
                 Publisher::new(&host, &peers, &interest, &history, &fail_over, &receiver);
             let partitions =
@@ -187,6 +190,7 @@ impl<H: Host> Delivery<H> {
                 readers,
                 newest,
                 flushes,
+                gate,
                 fail_over,
                 receiver,
             }
@@ -234,6 +238,8 @@ impl<H: Host> Delivery<H> {
         self.closes.review();
         self.repairs.review();
         self.copies.review();
+        self.gate.review();
+        self.fail_over.review();
         if self.copies.has_orphans() {
             self.absences.on_taking_over();
         }
@@ -280,7 +286,7 @@ impl<H: Host> Delivery<H> {
                     + self.local.acknowledgements.len()
                     + self.local.backlogs.len(),
             ),
-            ("standbys", self.standbys.len() + self.repairs.len()),
+            ("standbys", self.standbys.len() + self.repairs.len() + self.gate.len()),
             ("leases", self.interest.leases.len() + self.peers.monitor.len()),
             ("early joins", self.interest.early_joins.len()),
             (
@@ -328,6 +334,7 @@ impl<H: Host> Delivery<H> {
             Rpc::Joined(joined) => return then(early_joins.on_joined(from, joined).into()),
             Rpc::Settle(()) => return early_joins.on_settle(from, to, then),
             Rpc::FailOver(request) => return self.fail_over.on_request(&request, then),
+            Rpc::Promise(request) => return then(self.fail_over.promise(from, request)),
             Rpc::Call(call) if self.finished.has(&call.topic.api, call.key) => {
                 return then(Reply { is_repeated: true, ..Verdict::Done.into() });
             }

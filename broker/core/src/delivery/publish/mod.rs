@@ -25,7 +25,6 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use posthorn_types::connection::outbox::Progress;
 use posthorn_types::ids::{NodeId, NodeRun};
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::history::HistoryError;
@@ -43,7 +42,7 @@ use crate::delivery::peers::request::{Broadcast, Lost, PeerReply, PeerRequest, T
 use crate::delivery::publish::completion::Completion;
 use crate::delivery::publish::receiver::{Receiver, run_for};
 use crate::delivery::settings::RETRY_PAUSE;
-use crate::delivery::standby::fail_over::FailOver;
+use crate::delivery::standby::fail_over::{FailOver, Unanswered, may_fail_over};
 use crate::delivery::tally::{Once, Tally};
 
 /// Requests that wait for the synchronization. Further ones are rejected as busy. Clients have their own limits.
@@ -435,8 +434,7 @@ impl<H: Host> Publisher<H> {
         }
         let (this, deadline, outlasts) = (self.clone(), *deadline, client_of.is_some());
         let tally = Once::new(tally);
-        let expected =
-            is_publish.then(|| self.expect_publish(run, &broadcast.request, tally.share()));
+        let expected = is_publish.then(|| self.expect_publish(run, sent, tally.share()));
         self.send_to_peer(run, broadcast, timeout, move |answer| {
             expected
                 .into_iter()
@@ -480,18 +478,21 @@ impl<H: Host> Publisher<H> {
     fn expect_publish(
         self: &Arc<Self>,
         run: NodeRun,
-        request: &AudienceRequest,
+        sent: &Sent,
         tally: Once<Tally<Total>>,
     ) -> Expected {
+        let Broadcast { request, publication, .. } = &sent.broadcast;
         let (this, topic, post) = (self.clone(), request.topic.clone(), request.command.post());
         let has_history = post.is_some_and(|post| post.body.mark().is_some());
         let is_bounded = post.is_some_and(|post| post.wait_max.is_some());
-        // The standbys would not know when their members have the message.
-        let may_fail_over = post.is_some_and(|post| post.progress == Progress::Accepted);
+        let id = publication.filter(|_| may_fail_over(request));
+        let publish = id.map(|id| Unanswered { run, number: id.number, deadline: sent.deadline });
         self.peers.monitor.expect(run, move |()| {
-            if !has_history && may_fail_over && this.fail_over.is_fully_replicated(run, &topic) {
+            if let Some(publish) = publish
+                && this.fail_over.is_fully_replicated(run, &topic)
+            {
                 let finish = move |()| tally.take().into_iter().for_each(Tally::finish);
-                this.fail_over.clone().begin(run, topic, finish);
+                this.fail_over.clone().begin(publish, topic, finish);
             } else if let Some(tally) = (has_history || is_bounded).then(|| tally.take()).flatten()
             {
                 add(tally, Reached::unknown_node());

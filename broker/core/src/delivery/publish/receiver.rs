@@ -25,6 +25,8 @@ use crate::delivery::local::rounds::{Visit, Visitor};
 use crate::delivery::peers::request::{Broadcast, Total};
 use crate::delivery::publish::member_command::MemberCommand;
 use crate::delivery::standby::copies::Copies;
+use crate::delivery::standby::fail_over::may_fail_over;
+use crate::delivery::standby::gate::{Passage, PublishGate};
 
 /// Gets the broadcasts of all nodes, including this one.
 pub(crate) struct Receiver<H: Host> {
@@ -33,6 +35,7 @@ pub(crate) struct Receiver<H: Host> {
     readers: Arc<Readers<H>>,
     copies: Arc<Copies<H>>,
     commands: Arc<Commands<H>>,
+    gate: Arc<PublishGate<H>>,
     /// By the hash of a topic. A publish holds one from noting its key until it is queued. Otherwise a second attempt would
     /// be answered too early, and its caller's next message would overtake the first attempt.
     turns: [ReentrantMutex<()>; 64],
@@ -59,6 +62,7 @@ impl<H: Host> Receiver<H> {
         readers: &Arc<Readers<H>>,
         copies: &Arc<Copies<H>>,
         commands: &Arc<Commands<H>>,
+        gate: &Arc<PublishGate<H>>,
     ) -> Arc<Self> {
         Arc::new(Receiver {
             host: host.clone(),
@@ -66,6 +70,7 @@ impl<H: Host> Receiver<H> {
             readers: readers.clone(),
             copies: copies.clone(),
             commands: commands.clone(),
+            gate: gate.clone(),
             turns: std::array::from_fn(|_| ReentrantMutex::new(())),
         })
     }
@@ -77,6 +82,29 @@ impl<H: Host> Receiver<H> {
         broadcast: &Broadcast,
         then: BoxThen<Total>,
     ) {
+        let Some(id) = broadcast.publication else {
+            return self.on_passed(run, broadcast, Passage::Apply, then);
+        };
+        let may_skip = may_fail_over(&broadcast.request);
+        if let Some(passage) = self.gate.try_pass(id, may_skip) {
+            return self.on_passed(run, broadcast, passage, then);
+        }
+        let this = self.clone();
+        let broadcast = broadcast.clone();
+        let pass = move |passage| this.on_passed(run, &broadcast, passage, then);
+        self.gate.wait(id, may_skip, Box::new(pass));
+    }
+
+    fn on_passed(
+        self: &Arc<Self>,
+        run: NodeRun,
+        broadcast: &Broadcast,
+        passage: Passage,
+        then: BoxThen<Total>,
+    ) {
+        if passage == Passage::Drop {
+            return then(Ok(Reached::default()));
+        }
         match run_for(self.host.lease_status(), &broadcast.request) == Some(run) {
             true => self.apply(run, broadcast, then),
             false => then(Err(DeliverError::FENCED)),

@@ -28,6 +28,7 @@ use crate::delivery::local::jobs::Jobs;
 use crate::delivery::local::registry::Registry;
 use crate::delivery::settings::FindProtocol;
 use crate::delivery::settings::RETRY_PAUSE;
+use crate::delivery::standby::gate::PublishGate;
 use crate::delivery::standby::payloads::Payloads;
 use crate::delivery::tally::Tally;
 
@@ -48,6 +49,7 @@ pub struct Copies<H: Host> {
     local: Arc<Local<H>>,
     interest: Arc<Interest<H>>,
     newest: Arc<Newest<H>>,
+    gate: Arc<PublishGate<H>>,
     find_protocol: FindProtocol,
     /// Changed only while `state` is locked.
     pub(crate) by_id: Arc<Registry<H>>,
@@ -75,6 +77,7 @@ impl<H: Host> Copies<H> {
         local: &Arc<Local<H>>,
         interest: &Arc<Interest<H>>,
         newest: &Arc<Newest<H>>,
+        gate: &Arc<PublishGate<H>>,
         find_protocol: FindProtocol,
     ) -> Arc<Self> {
         Arc::new(Copies {
@@ -82,6 +85,7 @@ impl<H: Host> Copies<H> {
             local: local.clone(),
             interest: interest.clone(),
             newest: newest.clone(),
+            gate: gate.clone(),
             find_protocol,
             by_id: Arc::default(),
             payloads: Payloads::default(),
@@ -200,6 +204,7 @@ impl<H: Host> Copies<H> {
         let record = (owner, number, copy);
         let (mut session, groups) =
             Session::of_copy((since, &self.local.budget), record, self.find_protocol)?;
+        self.gate.on_copy();
         self.local.log.begin_copy(&mut session);
         let audiences = session.profile.audiences(&info);
         let handle = Handle::new(&self.local, info, run, session, attachment);
@@ -369,6 +374,9 @@ impl<H: Host> Copies<H> {
 
     /// Takes over the connections of evicted runs, and drops copies that are not needed any more.
     pub(crate) fn review(self: &Arc<Self>) {
+        if self.count() > 0 {
+            self.gate.on_copy();
+        }
         let Some(run) = self.host.lease_status().held() else { return };
         let (epoch, now) = (self.host.directory(|directory| directory.epoch()), self.host.now());
         let (interval, mut state) =

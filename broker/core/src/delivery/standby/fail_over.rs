@@ -5,13 +5,19 @@
 //! It also waits if the members are so many that the eviction comes first. A mistake would cost them all their copies.
 //!
 //! That limit is 16,384 members at a node.
+//!
+//! The publish may still reach the silent node, whose [gate](super::gate) then drops it.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use posthorn_cluster::assignments::VERSION;
 use posthorn_session::{Session, StandbyEvent};
+use posthorn_types::connection::outbox::Progress;
 use posthorn_types::ids::NodeRun;
+use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::topic::Topic;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::{BoxThen, Host, Known, Then};
 use crate::delivery::interest::Interest;
@@ -19,9 +25,12 @@ use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::replicator::loses_copy;
 use crate::delivery::peers::Peers;
-use crate::delivery::peers::rpc::{FailOverRequest, Reply, Rpc, Verdict, is_done, pack, unpack};
-use crate::delivery::settings::CHANGE_TIMEOUT;
+use crate::delivery::peers::rpc::{
+    FailOverRequest, PromiseRequest, Reply, Rpc, Verdict, is_done, pack, unpack,
+};
+use crate::delivery::settings::{CHANGE_TIMEOUT, RETRY_PAUSE};
 use crate::delivery::standby::copies::Copies;
+use crate::delivery::standby::skips::Skips;
 use crate::delivery::tally::Tally;
 
 /// The most members of a topic at one node, in slices.
@@ -34,6 +43,21 @@ pub(crate) struct FailOver<H: Host> {
     local: Arc<Local<H>>,
     interest: Arc<Interest<H>>,
     copies: Arc<Copies<H>>,
+    skips: Mutex<Skips>,
+}
+
+/// A publish that a run has not answered.
+#[derive(Clone, Copy)]
+pub(crate) struct Unanswered {
+    pub(crate) run: NodeRun,
+    pub(crate) number: u64,
+    pub(crate) deadline: Instant,
+}
+
+/// Whether a request may succeed by a failover. Standbys would not know when their members have a message.
+pub(crate) fn may_fail_over(request: &AudienceRequest) -> bool {
+    let post = request.command.post();
+    post.is_some_and(|post| post.progress == Progress::Accepted && post.body.mark().is_none())
 }
 
 impl<H: Host> FailOver<H> {
@@ -50,11 +74,13 @@ impl<H: Host> FailOver<H> {
             local: local.clone(),
             interest: interest.clone(),
             copies: copies.clone(),
+            skips: Mutex::default(),
         })
     }
 
     /// Continues only if no member of the topic depends on the run any more.
-    pub(crate) fn begin(self: Arc<Self>, silent: NodeRun, topic: Topic, then: impl Then<()>) {
+    pub(crate) fn begin(self: Arc<Self>, publish: Unanswered, topic: Topic, then: impl Then<()>) {
+        let silent = publish.run;
         self.clone().when_fully_replicated(silent, topic, move |topic| {
             let (this, id) = (self.clone(), topic.id());
             let rpc =
@@ -62,7 +88,9 @@ impl<H: Host> FailOver<H> {
             let replies = Tally::new(true, move |is_done_everywhere| {
                 if is_done_everywhere {
                     // It may have taken a member over meanwhile.
-                    this.when_fully_replicated(silent, topic, |_| then(()));
+                    this.clone().when_fully_replicated(silent, topic, move |_| {
+                        this.skip(publish, Box::new(then))
+                    });
                 }
             });
             for run in self.interest.runs_with(id).into_iter().filter(|run| *run != silent) {
@@ -73,6 +101,26 @@ impl<H: Host> FailOver<H> {
             }
             replies.finish();
         });
+    }
+
+    /// Continues once the run would drop the publish.
+    fn skip(self: Arc<Self>, publish: Unanswered, then: BoxThen<()>) {
+        let now = self.host.boot_time();
+        if self.skips.lock().try_skip(now, publish.run, publish.number) {
+            then(());
+        } else if self.host.now() < publish.deadline && self.peers.is_current(publish.run) {
+            self.host.clone().after(RETRY_PAUSE, move || self.skip(publish, then));
+        }
+    }
+
+    pub(crate) fn promise(&self, to: NodeRun, request: PromiseRequest) -> Reply {
+        let now = self.host.boot_time();
+        self.skips.lock().promise(now, to, request)
+    }
+
+    pub(crate) fn review(&self) {
+        let now = self.host.boot_time();
+        self.skips.lock().expire(now);
     }
 
     fn when_fully_replicated(

@@ -16,6 +16,7 @@ use crate::delivery::local::Local;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{PeerReply, PeerRequest};
 use crate::delivery::settings::CHANGE_TIMEOUT;
+use crate::delivery::standby::gate::PublishGate;
 use crate::delivery::tally::Tally;
 
 /// Asks all runs in rounds, one round at a time.
@@ -24,6 +25,7 @@ pub(crate) struct Flushes<H: Host> {
     peers: Arc<Peers<H>>,
     local: Arc<Local<H>>,
     interest: Arc<Interest<H>>,
+    gate: Arc<PublishGate<H>>,
     /// Set during a round, with the callers that share the next one.
     next: Mutex<Option<Callers>>,
 }
@@ -37,12 +39,14 @@ impl<H: Host> Flushes<H> {
         peers: &Arc<Peers<H>>,
         local: &Arc<Local<H>>,
         interest: &Arc<Interest<H>>,
+        gate: &Arc<PublishGate<H>>,
     ) -> Arc<Self> {
         Arc::new(Flushes {
             host: host.clone(),
             peers: peers.clone(),
             local: local.clone(),
             interest: interest.clone(),
+            gate: gate.clone(),
             next: Mutex::default(),
         })
     }
@@ -64,12 +68,15 @@ impl<H: Host> Flushes<H> {
         drop(next);
         let this = self.clone();
         let all = Tally::new(true, move |is_done| {
-            for (api, callers) in callers {
-                let paced = this.local.repairing.clone();
-                this.local.rounds.when_applied(&api, move |()| {
-                    paced.for_each(callers.into_iter(), move |then| then(is_done));
-                });
-            }
+            let local = this.local.clone();
+            this.gate.when_passed(move |()| {
+                for (api, callers) in callers {
+                    let paced = local.repairing.clone();
+                    local.rounds.when_applied(&api, move |()| {
+                        paced.for_each(callers.into_iter(), move |then| then(is_done));
+                    });
+                }
+            });
             this.begin_round();
         });
         let this = self.clone();

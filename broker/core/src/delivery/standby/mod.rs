@@ -8,10 +8,12 @@ mod candidates;
 pub(crate) mod copies;
 pub(crate) mod fail_over;
 pub(crate) mod flush;
+pub(crate) mod gate;
 pub(crate) mod leaving;
 mod moves;
 mod payloads;
 pub(crate) mod repairs;
+mod skips;
 pub(crate) mod successors;
 
 use std::sync::Arc;
@@ -33,6 +35,7 @@ use crate::delivery::settings::RETRY_PAUSE;
 use crate::delivery::standby::candidates::Candidates;
 use crate::delivery::standby::copies::UNNAMED_MAX;
 use crate::delivery::standby::flush::Flushes;
+use crate::delivery::standby::gate::PublishGate;
 use crate::delivery::tally::Once;
 
 /// Paced copies that are on their way at the same time, in slices.
@@ -48,6 +51,7 @@ pub struct Standbys<H: Host> {
     peers: Arc<Peers<H>>,
     candidates: Arc<Candidates<H>>,
     flushes: Arc<Flushes<H>>,
+    gate: Arc<PublishGate<H>>,
     /// Copies that no client waits for. They give way to returning clients. A job ends when the standby has answered.
     paced: Arc<Jobs<H>>,
     /// The connections of reliable clients that a drain has begun to close so far.
@@ -62,6 +66,7 @@ impl<H: Host> Standbys<H> {
         peers: &Arc<Peers<H>>,
         local: &Arc<Local<H>>,
         flushes: &Arc<Flushes<H>>,
+        gate: &Arc<PublishGate<H>>,
     ) -> Arc<Self> {
         let after_returns = local.repairing.behind(&local.backlogs.returns);
         Arc::new(Standbys {
@@ -69,6 +74,7 @@ impl<H: Host> Standbys<H> {
             peers: peers.clone(),
             candidates: Candidates::new(host, peers, local),
             flushes: flushes.clone(),
+            gate: gate.clone(),
             paced: Jobs::new(host, &after_returns, COPY_SLICES * after_returns.size),
             drained: AtomicUsize::new(0),
             departing: AtomicUsize::new(0),
@@ -82,6 +88,7 @@ impl<H: Host> Standbys<H> {
         if !handle.read(Session::needs_standby) {
             return;
         }
+        self.gate.stay_active();
         if handle.read(Session::is_suspended) {
             self.assign_in_turn(handle.clone(), Box::new(drop));
         } else if !self.are_copies_waiting() {
@@ -283,6 +290,7 @@ impl<H: Host> Standbys<H> {
         job: Option<Unfinished<H>>,
         on_settled: Responder,
     ) {
+        self.gate.on_copy();
         let (now, connection, flushes) = (self.host.now(), handle.clone(), self.flushes.clone());
         handle.with(|session, out| {
             let Some(first) = session.next_copy() else {
