@@ -78,6 +78,7 @@ use crate::delivery::peers::rpc::{Envelope, Reply, Rpc, Verdict, unpack};
 use crate::delivery::peers::{PeerEvent, Peers};
 pub use crate::delivery::posts::{Location, Posts};
 pub use crate::delivery::publish::Publisher;
+use crate::delivery::publish::missed_owners;
 use crate::delivery::publish::receiver::Receiver;
 pub use crate::delivery::receipts::Receipts;
 pub use crate::delivery::rules::HistoryRules;
@@ -335,6 +336,9 @@ impl<H: Host> Delivery<H> {
             Rpc::Settle(()) => return early_joins.on_settle(from, to, then),
             Rpc::FailOver(request) => return self.fail_over.on_request(&request, then),
             Rpc::Promise(request) => return then(self.fail_over.promise(from, request)),
+            Rpc::Missed(publish) => {
+                return missed_owners::on_told(&self.local, &self.gate, &publish, then);
+            }
             Rpc::Call(call) if self.finished.has(&call.topic.api, call.key) => {
                 return then(Reply { is_repeated: true, ..Verdict::Done.into() });
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use posthorn_core::auth::scope::Scope;
+use posthorn_core::cluster::directory::VERSION_5;
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::outbox::Progress;
@@ -48,7 +49,7 @@ pub(crate) struct Call {
     pub(crate) attempts: u32,
     pub(crate) is_open: bool,
     succeeded_at: Option<Duration>,
-    /// The first call that began after its success.
+    /// The first call that began after its success. Nodes with an earlier protocol version may reorder the two.
     followed_by: Option<CallId>,
 }
 
@@ -263,9 +264,11 @@ impl World {
         self.assert_owners_answered(&self.calls[id], reached);
         let living: BTreeSet<_> = self.living().map(|handle| handle.info.connection).collect();
         let next = self.calls.len();
+        let is_upgraded =
+            self.processes().all(|own| own.state.lock().replica.version() >= VERSION_5);
         let call = &mut self.calls[id];
         call.succeeded_at = Some(self.now);
-        call.followed_by = Some(next);
+        call.followed_by = is_upgraded.then_some(next);
         if call.audience().is_some() && call.attempts > 1 {
             self.coverage.count(Happened::RepeatedPublish);
         }
@@ -349,6 +352,13 @@ impl World {
             // The answer was lost. Members may have moved since the first attempt.
             What::Send { .. } if self.calls[id].audience().is_some() && self.chance.one_in(4) => {
                 self.repeat(id);
+            }
+            // The backend has waited with its next message, which must not overtake this one.
+            What::Send { .. }
+                if self.calls[id].audience().is_some() && self.chance.below(4) < 2 =>
+            {
+                let Call { target, what, .. } = &self.calls[id];
+                self.begin(target.clone(), what.clone());
             }
             _ => (),
         }

@@ -406,8 +406,9 @@ impl Process {
             // A phase begins when the drain is polled, which can be after it was due.
             leave.ends_by += now.saturating_duration_since(due);
         }
+        // A connection that this node takes over meanwhile also gets its time to move on.
         let has_progress =
-            left.connections < mem::replace(&mut leave.connections, left.connections);
+            left.connections != mem::replace(&mut leave.connections, left.connections);
         if has_progress || left.room == 0 {
             leave.ends_by = leave.ends_by.max(leave.machine.ends_by());
         }

@@ -102,7 +102,7 @@ impl World {
         all
     }
 
-    fn processes(&self) -> impl Iterator<Item = &Process> {
+    pub(crate) fn processes(&self) -> impl Iterator<Item = &Process> {
         self.machines.iter().filter_map(|machine| machine.process.as_ref())
     }
 

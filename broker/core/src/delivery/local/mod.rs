@@ -11,6 +11,7 @@ pub(crate) mod jobs;
 mod keys;
 mod member_set;
 pub mod owner_check;
+mod recent_publishes;
 mod record_queue;
 pub mod registry;
 pub(crate) mod replicator;
@@ -209,6 +210,7 @@ impl<H: Host> Local<H> {
     pub(crate) fn review(&self, copies: &Arc<Registry<H>>) {
         self.backlogs.review(&self.host);
         self.acknowledgements.review();
+        self.members.recent.expire(self.host.now());
         for trim in self.log.review(self.host.now()) {
             self.rounds.push(&trim.topic.clone(), Box::new(trim));
         }

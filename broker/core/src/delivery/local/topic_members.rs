@@ -24,6 +24,7 @@ use crate::delivery::host::{Event, Host};
 use crate::delivery::local::feeds::Feeds;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::member_set::MemberSet;
+use crate::delivery::local::recent_publishes::RecentPublishes;
 use crate::delivery::rules::HistoryRules;
 use crate::delivery::settings::SLICE;
 
@@ -33,6 +34,7 @@ pub struct TopicMembers<H: Host> {
     host: Arc<H>,
     rules: Arc<HistoryRules<H>>,
     pub(crate) feeds: Feeds,
+    pub(crate) recent: RecentPublishes,
     shards: [RwLock<Shard<H>>; SHARDS],
     /// Topics that were not announced yet. Each join that waits for its commit takes all up to its own.
     added: Mutex<Vec<(NodeRun, ChangeNumber, TopicId)>>,
@@ -77,6 +79,7 @@ impl<H: Host> TopicMembers<H> {
             host: host.clone(),
             rules: rules.clone(),
             feeds: Feeds::default(),
+            recent: RecentPublishes::default(),
             shards,
             added: Mutex::default(),
         }
@@ -154,7 +157,11 @@ impl<H: Host> TopicMembers<H> {
                 Some(index) => &mut same_id.topics[index],
                 None => same_id.topics.push_mut((topic, MemberSet::default())),
             };
-        if connections.insert(handle) && is_visible {
+        let is_new = connections.insert(handle);
+        if is_new && rule.is_none() {
+            self.pass_over_recent(handle, id);
+        }
+        if is_new && is_visible {
             self.feeds.on_member(topic, || MemberEvent::Joined(member(handle, topic)));
             if let Audience::Group(group) = &topic.audience {
                 self.host.on_group(handle, group, true);
@@ -163,6 +170,13 @@ impl<H: Host> TopicMembers<H> {
             self.feeds.on_member(topic, || MemberEvent::Changed(member(handle, topic)));
         }
         Ok(same_id.added.ok_or(DeliverError::FENCED)?)
+    }
+
+    fn pass_over_recent(&self, handle: &Arc<Handle<H>>, topic: TopicId) {
+        for id in self.recent.of(topic) {
+            let now = self.host.now();
+            handle.with(|session, out| session.pass_over(now, id, out));
+        }
     }
 
     /// From now on, no message for the audience reaches the connection.

@@ -16,6 +16,7 @@
 
 mod completion;
 mod member_command;
+pub(crate) mod missed_owners;
 pub(crate) mod receiver;
 
 use std::borrow::Cow;
@@ -165,7 +166,7 @@ impl<H: Host> Publisher<H> {
         let needs_history = post.is_last || post.is_awaited;
         if let Some(wait_max) = post.wait_max.filter(|_| rule.is_none() && !needs_history) {
             let tally = self.wait_at_most(wait_max, then, on_settled);
-            return self.broadcast_into(request, deadline, client_of, tally);
+            return self.broadcast_into(request, deadline, client_of, |_| tally);
         }
         let then = |total| {
             on_settled(&total);
@@ -273,7 +274,14 @@ impl<H: Host> Publisher<H> {
         client_of: Option<NodeRun>,
         then: impl Then<Total>,
     ) {
-        self.broadcast_into(request, deadline, client_of, Tally::new(Ok(Reached::default()), then));
+        let this = self.clone();
+        let topic = request.is_publish().then(|| request.topic.clone());
+        self.broadcast_into(request, deadline, client_of, |id| {
+            Tally::new(Ok(Reached::default()), move |total| {
+                let Some((topic, id)) = topic.zip(id) else { return then(total) };
+                missed_owners::tell(&*this.host, &this.peers, &topic, id, total, then);
+            })
+        });
     }
 
     fn broadcast_into(
@@ -281,15 +289,15 @@ impl<H: Host> Publisher<H> {
         request: AudienceRequest,
         deadline: Instant,
         client_of: Option<NodeRun>,
-        tally: Tally<Total>,
+        tally_for: impl FnOnce(Option<PublicationId>) -> Tally<Total>,
     ) {
         let lease = self.host.lease_status();
         let Some(publisher) = client_of.or(lease.may_act()).or(lease.left) else {
-            return tally.add(|total| *total = Err(DeliverError::NO_QUORUM));
+            return tally_for(None).add(|total| *total = Err(DeliverError::NO_QUORUM));
         };
         if self.waiting.fetch_add(1, Ordering::AcqRel) >= WAITING_MAX && client_of.is_none() {
             self.waiting.fetch_sub(1, Ordering::AcqRel);
-            return tally.add(|total| *total = Err(DeliverError::BUSY));
+            return tally_for(None).add(|total| *total = Err(DeliverError::BUSY));
         }
         let (topic, post) = (request.topic.id(), request.command.post());
         let key = post.and_then(|post| post.idempotency_key).map(|key| key.within(topic.0));
@@ -303,7 +311,7 @@ impl<H: Host> Publisher<H> {
             let number = self.sent.fetch_add(1, Ordering::Relaxed) + 1;
             let publication = Some(PublicationId { publisher, topic, number, key });
             let broadcast = Broadcast { request, publication, encoded: OnceLock::new() };
-            let sent = Sent { broadcast, deadline, client_of, tally };
+            let sent = Sent { broadcast, deadline, client_of, tally: tally_for(publication) };
             unsettled.runs.iter().for_each(|run| self.send_to(*run, &sent));
             unsettled.requests.push_back(sent);
             drop(unsettled);

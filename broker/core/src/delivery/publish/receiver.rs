@@ -10,6 +10,7 @@ use parking_lot::ReentrantMutex;
 use posthorn_session::Session;
 use posthorn_session::effects::Effects;
 use posthorn_session::messages::outgoing::{Encodings, Outgoing};
+use posthorn_types::connection::outbox::Progress;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::outcome::{DeliverError, Reached};
@@ -163,9 +164,13 @@ impl<H: Host> Receiver<H> {
                 return then(Err(DeliverError::KeyReused));
             }
         };
+        // A sender that waits for each member would count one that passes over its message as a failure.
+        let is_awaited = outgoing.post.progress != Progress::Accepted;
+        self.note_arrival(outgoing.publication.filter(|_| !is_awaited));
         let Some(members) = local.rounds.few_members(topic) else {
             return self.await_round(request, outgoing.publication, fan_out);
         };
+        self.note_arrival(outgoing.publication.filter(|_| is_awaited));
         let outgoing = outgoing.shared_by(members.len(), None);
         let mut slice = fan_out.slice(local, request, outgoing, ForCopies::Queued);
         let mut has_records = false;
@@ -184,6 +189,13 @@ impl<H: Host> Receiver<H> {
             fan_out.wait_for_standbys(local);
         }
         fan_out.finish(local, &topic.api, Duration::ZERO);
+    }
+
+    /// Members that join from now on pass over the publish.
+    fn note_arrival(&self, publication: Option<PublicationId>) {
+        if let Some(id) = publication.filter(|_| self.gate.is_active()) {
+            self.local.members.recent.insert(self.host.now(), id);
+        }
     }
 
     fn await_round(
@@ -220,6 +232,7 @@ impl<H: Host> Visit<H> for LargePublish<H> {
     fn visitor(&self, total: usize) -> Box<dyn Visitor<H> + '_> {
         let LargePublish { receiver, request, publication, encodings, fan_out } = self;
         let post = request.command.post().expect("only posts are published");
+        receiver.note_arrival(publication.filter(|_| post.progress != Progress::Accepted));
         let outgoing = Outgoing::for_topic(post, &request.topic, *publication)
             .shared_by(total, Some(encodings));
         let slice = fan_out.slice(&receiver.local, request, outgoing, ForCopies::Logged);

@@ -117,9 +117,14 @@ impl<H: Host> PublishGate<H> {
         self.stays_active.store(true, Ordering::SeqCst);
     }
 
+    /// Whether this node uses copies.
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::SeqCst)
+    }
+
     /// Decides about a broadcast that has arrived. After `None`, the caller must let it [wait](PublishGate::wait).
     pub(crate) fn try_pass(self: &Arc<Self>, id: PublicationId, may_skip: bool) -> Option<Passage> {
-        if !self.is_active.load(Ordering::SeqCst) {
+        if !self.is_active() {
             return Some(Passage::Apply);
         }
         let mut state = self.state.lock();
@@ -148,7 +153,7 @@ impl<H: Host> PublishGate<H> {
     }
 
     /// Continues once all broadcasts that have arrived so far have passed.
-    pub(super) fn when_passed(&self, then: impl Then<()>) {
+    pub(crate) fn when_passed(&self, then: impl Then<()>) {
         let all = Tally::new((), then);
         let mut state = self.state.lock();
         for lane in state.sources.values_mut().flat_map(|source| source.lanes.values_mut()) {
@@ -165,7 +170,11 @@ impl<H: Host> PublishGate<H> {
         let mut state = self.state.lock();
         state.sources.retain(|run, Source { promise, lanes }| {
             promise.skipped.retain(|_, at| now < *at + AGE_MAX);
-            current.contains(run) || !lanes.is_empty() || !promise.skipped.is_empty()
+            current.contains(run)
+                || promise.is_asked
+                || promise.holds_at(now)
+                || !lanes.is_empty()
+                || !promise.skipped.is_empty()
         });
         let is_needed = self.stays_active.load(Ordering::SeqCst)
             || state.copied_at.is_some_and(|at| now < at + AGE_MAX)
@@ -194,7 +203,7 @@ impl<H: Host> PublishGate<H> {
         }
         let now = self.host.boot_time();
         if !promise.is_asked && !promise.holds_at(now + promise.duration() / 2) {
-            if !self.host.directory(|all| all.version() >= VERSION_5 && all.is_current(run)) {
+            if !self.host.directory(|all| all.version() >= VERSION_5 && !all.is_over(run)) {
                 return Some(Passage::Apply);
             }
             self.ask(now, run, promise);

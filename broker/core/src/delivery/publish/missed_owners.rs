@@ -1,0 +1,77 @@
+//! Handles a publish that has reached the copy of a new member, but did not know of its owner yet.
+//!
+//! The standby would deliver it at a takeover, behind later ones. So the owner passes over it before the publish succeeds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use posthorn_cluster::directory::VERSION_5;
+use posthorn_types::message::publication::PublicationId;
+use posthorn_types::message::topic::Topic;
+
+use crate::delivery::host::{BoxThen, Host, Then};
+use crate::delivery::local::Local;
+use crate::delivery::local::handle::Handle;
+use crate::delivery::peers::Peers;
+use crate::delivery::peers::request::Total;
+use crate::delivery::peers::rpc::{MissedPublish, Reply, Rpc, Verdict, pack, unpack};
+use crate::delivery::standby::gate::PublishGate;
+use crate::delivery::tally::Tally;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Passes the total on once the owners have replied, or are silent.
+pub(super) fn tell<H: Host>(
+    host: &H,
+    peers: &Peers<H>,
+    topic: &Topic,
+    id: PublicationId,
+    total: Total,
+    then: impl Then<Total>,
+) {
+    // An owner that has not answered in time may still get the publish.
+    let Some(reached) = total.as_ref().ok().filter(|reached| reached.nodes_unknown == 0) else {
+        return then(total);
+    };
+    let owners = reached.copies.iter().map(|(owner, _)| *owner);
+    let missed: Vec<_> =
+        owners.filter(|run| !reached.answered.contains(run) && peers.is_current(*run)).collect();
+    if missed.is_empty()
+        || !host.lease_status().is_held
+        || host.directory(|all| all.version() < VERSION_5)
+    {
+        return then(total);
+    }
+    let told = Tally::new(total, then);
+    let publish =
+        MissedPublish { topic: topic.into(), publisher: pack(id.publisher), number: id.number };
+    for owner in missed {
+        let told = told.split();
+        let rpc = Rpc::Missed(publish.clone());
+        peers.call_unless_silent(owner, id.topic.0, rpc, TIMEOUT, |_| told.finish());
+    }
+    told.finish();
+}
+
+/// The members also pass over the publisher's earlier messages, so those that have arrived are applied first.
+pub(crate) fn on_told<H: Host>(
+    local: &Arc<Local<H>>,
+    gate: &PublishGate<H>,
+    publish: &MissedPublish,
+    then: BoxThen<Reply>,
+) {
+    let topic = Topic::from(&publish.topic);
+    let publisher = unpack(publish.publisher);
+    let id = PublicationId { publisher, topic: topic.id(), number: publish.number, key: None };
+    let pass_over = move |(): &mut (), member: Arc<Handle<H>>| {
+        let now = member.host().now();
+        member.with(|session, out| session.pass_over(now, id, out));
+    };
+    let local = local.clone();
+    gate.when_passed(move |()| {
+        local.rounds.clone().when_applied(&topic.api.clone(), move |()| {
+            let members = local.members.of(&topic).into_iter();
+            local.paced.fold(members, (), pass_over, |()| then(Verdict::Done.into()));
+        });
+    });
+}
