@@ -81,6 +81,15 @@ pub enum Event {
         /// Absent if the call failed.
         reached: Option<Reached>,
     },
+    /// The details of a post or a publish that has failed.
+    CallFailed {
+        sender: u64,
+        sequence: u64,
+        /// The node's reason, `TIMEOUT` or `TRANSPORT`.
+        status: String,
+        detail: String,
+        took_ms: u64,
+    },
     /// A backend was called, and answered with this status.
     Called {
         kind: Kind,
@@ -121,8 +130,8 @@ pub enum Outcome {
     Busy,
     Unavailable,
     Unknown,
-    /// No response within the maximum time of a post: the node is unreachable. The outcome of the post
-    /// is unknown.
+    /// No response, so the outcome is unknown. [`Event::CallFailed`] says whether the sender's
+    /// socket has failed, or its time has run out.
     Silence,
 }
 
@@ -181,6 +190,18 @@ impl History {
         let records = self.records.lock();
         let first = records.partition_point(|record| record.at < at);
         records[first..].to_vec()
+    }
+
+    /// A line for each of the last failed calls from this time on, except posts to clients that
+    /// have left.
+    pub fn failed_calls(&self, since: u64) -> String {
+        let line = |record: Record| match &record.event {
+            Event::CallFailed { status, .. } if status != "CONNECTION_GONE" => {
+                Some(format!("{record:?}\n"))
+            }
+            _ => None,
+        };
+        self.since(since).into_iter().rev().filter_map(line).take(50).collect()
     }
 
     /// The connections that their clients began to close before this time.

@@ -29,6 +29,7 @@ use crate::cells::observed::cell_of;
 use crate::cluster::Cluster;
 use crate::history::{EVERYONE, Event, History, Outcome, Reached};
 use crate::recorder::Recorder;
+use crate::swarm::history::{Failure, TIMEOUT};
 
 /// A handshake that takes longer has failed.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -360,7 +361,9 @@ impl Shared {
             let begun = Event::PostBegin { sender, sequence, connection, node };
             self.history.record(begun);
             let post = post(&target.connection, sender, sequence);
-            let outcome = ask(&mut grpc, request(token, post)).await;
+            let posted = grpc.post_to_connection(request(token, post));
+            let answer = call(&self.history, sender, sequence, posted).await;
+            let outcome = answer.err().unwrap_or(Outcome::Ok);
             self.history.record(Event::PostEnd { sender, sequence, outcome });
         }
     }
@@ -384,21 +387,21 @@ impl Shared {
             }
             self.history.record(Event::PublishBegin { sender, sequence });
             let published = grpc.publish(request(token, publish(sender, sequence)));
-            let answer = tokio::time::timeout(ANSWER_TIMEOUT, published).await;
-            let counts = answer.iter().flatten().find_map(|response| response.get_ref().reached);
+            let answer = call(&self.history, sender, sequence, published).await;
+            let counts = answer.iter().find_map(|response| response.get_ref().reached);
             let reached = counts.map(|counts| Reached {
                 accepted: counts.accepted,
                 rejected: counts.rejected,
                 unknown_nodes: counts.unknown_nodes,
             });
             let outcome = match answer {
-                Ok(Ok(_)) => match reached {
+                Ok(_) => match reached {
                     Some(Reached { rejected: 0, unknown_nodes: 0, .. }) => Outcome::Ok,
                     Some(_) | None => Outcome::Unknown,
                 },
+                Err(Outcome::Silence) => Outcome::Silence,
                 // An error may hide that some clients were reached.
-                Ok(Err(status)) if outcome_of(&status) != Outcome::Silence => Outcome::Unknown,
-                Ok(Err(_)) | Err(_) => Outcome::Silence,
+                Err(_) => Outcome::Unknown,
             };
             self.history.record(Event::PublishEnd { sender, sequence, outcome, reached });
         }
@@ -413,16 +416,23 @@ pub fn request<T>(token: Option<&str>, message: T) -> Request<T> {
     }
 }
 
-/// Posts one message and returns the outcome.
-pub async fn ask(
-    grpc: &mut ConnectionServiceClient<Channel>,
-    post: impl tonic::IntoRequest<PostToConnectionRequest>,
-) -> Outcome {
-    match tokio::time::timeout(ANSWER_TIMEOUT, grpc.post_to_connection(post)).await {
-        Ok(Ok(_)) => Outcome::Ok,
-        Ok(Err(status)) => outcome_of(&status),
-        Err(_) => Outcome::Silence,
-    }
+/// Waits for the response to a post or a publish, and records the details of a failure.
+pub async fn call<T>(
+    history: &History,
+    sender: u64,
+    sequence: u64,
+    response: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Outcome> {
+    let began = Instant::now();
+    let (outcome, failure) = match tokio::time::timeout(ANSWER_TIMEOUT, response).await {
+        Ok(Ok(response)) => return Ok(response),
+        Ok(Err(status)) => (outcome_of(&status), status.into()),
+        Err(_) => (Outcome::Silence, Failure::new(TIMEOUT, "")),
+    };
+    let Failure { status, detail, .. } = failure;
+    let took_ms = began.elapsed().as_millis() as u64;
+    history.record(Event::CallFailed { sender, sequence, status, detail, took_ms });
+    Err(outcome)
 }
 
 /// The outcome that a node reported. An error without details comes from the connection, not from the

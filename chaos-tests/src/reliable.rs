@@ -1,13 +1,13 @@
 //! A hub whose clients have a reliable subprotocol, and return to their connections.
 
 use crate::backend::{Backend, backend_api};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, ClusterBuilder};
 use crate::eventually;
-use crate::hub_key::hub_token;
+use crate::hub_key::{HUB_PRINCIPAL, hub_token};
 use crate::management::{Management, Reply};
 use futures_util::future::join_all;
 use posthorn_core::auth::hash::Sha256;
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// The bearer token of the hub's backend.
 pub const TOKEN: &str = "the-token-of-the-backend-of-reliable-clients";
@@ -27,6 +27,17 @@ pub async fn start_with(backend: &Backend, edge: &str, stage: &str) -> Cluster {
     );
     let apis = backend_api(&backend.url()).replace("dev: {}", &format!("dev: {{ {stage} }}"));
     Cluster::of(3).apis(apis).settings(settings).start().await
+}
+
+/// Nodes with default timeouts, whose connections have two copies.
+pub fn with_copies(nodes: usize, backend: &Backend) -> ClusterBuilder {
+    let apis = backend_api(&backend.url()).replace("dev: {}", "dev: { connection_copies: 2 }");
+    Cluster::of(nodes).apis(apis).settings(HUB_PRINCIPAL)
+}
+
+/// An answer for the backend.
+pub fn echo(event: &Value) -> (u16, String) {
+    (200, event["body"].as_str().unwrap_or_default().to_owned())
 }
 
 /// Waits until this number of connections could continue at another node.

@@ -1,18 +1,19 @@
-//! The reliable client of all loads. It acknowledges each message, skips those that a node repeats, and knows the way back to its
+//! A reliable client for loads that record no history.
+//!
+//! It acknowledges each message, skips those that a node repeats, and knows the way back to its
 //! connection. The load decides when and where it returns.
 
-use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use serde_json::Value;
 use tokio::time::timeout;
 use tokio_tungstenite::connect_async;
+use tungstenite::Message;
 use tungstenite::client::IntoClientRequest as _;
-use tungstenite::{Error, Message};
 
-use crate::hub_client::{NOT_RECOVERABLE, return_path, sequence_ack};
+use crate::hub_client::{NOT_RECOVERABLE, RELIABLE, return_path, sequence_ack};
 use crate::load::Socket;
 
 pub(crate) struct ReliableClient {
@@ -27,25 +28,10 @@ struct Connection {
     last: u64,
 }
 
-/// When a client drops a socket that is still open.
-#[derive(Clone, Copy)]
-pub(crate) enum Leave {
-    Never,
-    After(Duration),
-    WhenSilentFor(Duration),
-}
-
 pub(crate) enum Heard<'a> {
     /// The ID of a new connection.
     Connected(&'a str),
     Message(&'a str),
-}
-
-/// How a handshake has failed.
-pub(crate) enum Failure {
-    Refused,
-    /// The node may have opened a connection.
-    Unknown,
 }
 
 impl ReliableClient {
@@ -59,16 +45,15 @@ impl ReliableClient {
         Some(return_path(self.hub, &connection.id, &connection.reconnection_token))
     }
 
-    /// Reads until the socket ends or the client leaves it. Returns the code of the node's Close frame.
+    /// Reads until the socket ends or is silent for too long. Returns the code of the node's Close frame.
     pub(crate) async fn read(
         &mut self,
         mut socket: Socket,
-        leave: Leave,
+        silence_max: Duration,
         mut on_heard: impl FnMut(Heard<'_>),
     ) -> Option<u16> {
-        let began = Instant::now();
         let mut code = None;
-        while let Ok(Some(Ok(message))) = timeout(leave.wait_max(began), socket.next()).await {
+        while let Ok(Some(Ok(message))) = timeout(silence_max, socket.next()).await {
             match message {
                 Message::Text(text) => {
                     let frame = serde_json::from_str(&text).expect("a frame is JSON");
@@ -116,32 +101,11 @@ impl ReliableClient {
     }
 }
 
-impl Leave {
-    fn wait_max(self, began: Instant) -> Duration {
-        match self {
-            Leave::Never => Duration::MAX,
-            Leave::After(stay) => stay.saturating_sub(began.elapsed()),
-            Leave::WhenSilentFor(silence) => silence,
-        }
-    }
-}
-
-/// Opens a socket with a subprotocol.
-pub(crate) async fn open(
-    edge: SocketAddr,
-    path: &str,
-    protocol: &str,
-    time_max: Duration,
-) -> Result<Socket, Failure> {
+/// Opens a socket with the reliable subprotocol.
+pub(crate) async fn open(edge: SocketAddr, path: &str, time_max: Duration) -> Option<Socket> {
     let mut request = format!("ws://{edge}{path}").into_client_request().expect("a URL");
-    let protocol = protocol.parse().expect("a header's value");
+    let protocol = RELIABLE.parse().expect("a header's value");
     request.headers_mut().insert("sec-websocket-protocol", protocol);
-    match timeout(time_max, Box::pin(connect_async(request))).await {
-        Ok(Ok((socket, _))) => Ok(socket),
-        Ok(Err(Error::Http(_))) => Err(Failure::Refused),
-        Ok(Err(Error::Io(error))) if error.kind() == ErrorKind::ConnectionRefused => {
-            Err(Failure::Refused)
-        }
-        Ok(Err(_)) | Err(_) => Err(Failure::Unknown),
-    }
+    let (socket, _) = timeout(time_max, Box::pin(connect_async(request))).await.ok()?.ok()?;
+    Some(socket)
 }

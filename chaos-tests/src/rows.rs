@@ -16,6 +16,7 @@ use crate::history::{Event, Kind, Outcome, Record};
 use crate::hosts::{Cut, Host, Traffic};
 use crate::load::Sitting;
 use crate::oracle::{self, End};
+use crate::swarm::history::Effect;
 use crate::world::{Fault, Figure, LEASE, Layout, PATIENCE, World};
 
 /// Added to every time limit, for a busy machine.
@@ -257,7 +258,7 @@ async fn flapping_pauses(world: &mut World) -> Vec<Figure> {
     let before = evictions(world).await;
     for round in 0..12 {
         let fault = Fault::Pause(round % world.cluster.len());
-        world.begin(&fault).await;
+        world.begin_as(&fault, vec![Effect::Slowness]).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
         world.end(&fault).await;
         tokio::time::sleep(Duration::from_millis(800)).await;
@@ -330,7 +331,7 @@ async fn orphans(world: &mut World) -> Vec<Figure> {
         world.begin(&fault).await;
         world.reported(&orphans, died_at).await;
         world.end(&fault).await;
-        world.ready().await;
+        world.reliable.recover(&world.cluster).await;
     }
     let apart = partitions::fault_of_all(world);
     world.begin(&apart).await;
@@ -397,10 +398,14 @@ impl Before {
         let posts = posts(&world.history.since(self.since), |_, _| true);
         let slowest = posts.iter().map(|(took, _)| *took).max().unwrap_or_default();
         at_most(slowest, Duration::from_secs(3) + SLACK / 5, "posts");
-        let answered = posts.iter().all(|(_, outcome)| *outcome != Outcome::Silence);
-        assert!(answered, "each post is answered");
+        all_answered(world, self.since);
         vec![("slowest post", slowest), ("connects", connects)]
     }
+}
+
+fn all_answered(world: &World, since: u64) {
+    let unanswered = outcomes(world, since, &[Outcome::Silence]);
+    assert_eq!(unanswered, 0, "each post is answered:\n{}", world.history.failed_calls(since));
 }
 
 /// Waits until these nodes are paused, and reject new clients. Returns how long that took.

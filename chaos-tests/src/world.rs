@@ -1,5 +1,7 @@
 //! A cluster on simulated hosts, under load and checked by an oracle, for testing faults.
 
+mod workload;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,7 +10,9 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use posthorn_proto::v1::ListConnectionsRequest;
 
-use crate::bustle::{self, Bustle};
+use crate::authorized;
+use crate::cells::{TOKEN, backend_principal};
+use crate::checked_load::CheckedLoad;
 use crate::cluster::{Cluster, ClusterBuilder};
 use crate::detour::Trick;
 use crate::history::{self, Event, History, Kind, Record};
@@ -17,6 +21,7 @@ use crate::load::{Listeners, Load, Plan};
 use crate::oracle::{self, Counted, End, Violation};
 use crate::recorder::Recorder;
 use crate::schedule::Storm;
+use crate::swarm::history::Effect;
 
 /// A measured time to report.
 pub type Figure = (&'static str, Duration);
@@ -27,7 +32,9 @@ pub struct World {
     pub history: Arc<History>,
     pub recorder: Arc<Recorder>,
     pub load: Load,
-    bustle: Bustle,
+    /// Reliable clients at another API. Both histories begin at the same moment.
+    pub reliable: CheckedLoad,
+    layout: Layout,
     /// When each node's process was started, on the clock of the history.
     started_at: Vec<u64>,
 }
@@ -125,36 +132,38 @@ pub const LEASE: Duration = Duration::from_secs(3);
 pub const PATIENCE: Duration = Duration::from_secs(5);
 
 impl World {
-    /// Starts a cluster and a moderate load.
+    /// Starts a cluster and a moderate load. The plan needs the token [`TOKEN`].
     pub async fn start(hosts: Arc<Hosts>, layout: Layout, plan: &Plan) -> World {
         let history = Arc::new(History::default());
         let outside = hosts.address(Host::Outside);
+        let mut reliable = CheckedLoad::new(workload::plan(layout), outside).await;
         let recorder = Arc::new(Recorder::start((outside, 0).into(), history.clone()).await);
         let logged = "dev: { access_log_settings: { destination: access.log, \
              format: $context.requestId $context.eventType $context.connectionId } }";
-        let apis =
-            crate::backend::backend_api(&recorder.url()).replace("dev: {}", logged) + bustle::API;
-        let settings = "edge: { listen: \"{ip}:8080\", insecure: true, ping_interval_s: 4, pong_timeout_s: 4, recovery_timeout_s: 10 }\n\
-             api: { listen: \"{ip}:8081\", insecure: true, allow_anonymous: true, post_timeout_ms: 3000 }\n";
-        let settings = [settings, bustle::PRINCIPAL].concat();
+        let apis = crate::backend::backend_api(&recorder.url()).replace("dev: {}", logged)
+            + &reliable.workload.api();
+        let settings = "edge: { listen: \"{ip}:8080\", insecure: true, ping_interval_s: 4, pong_timeout_s: 4 }\n\
+             api: { listen: \"{ip}:8081\", insecure: true, post_timeout_ms: 3000 }\n";
+        let settings = [settings, &backend_principal()].concat();
         let cluster = layout.cluster().on(&hosts).apis(apis).settings(settings).start().await;
         let listeners = (0..cluster.len()).map(|node| Listeners::of(&cluster, node)).collect();
         let load = Load::start(listeners, history.clone(), recorder.clone(), plan);
         let started_at = vec![0; cluster.len()];
-        let world = World {
-            bustle: Bustle::start(&cluster),
-            cluster,
-            hosts,
-            history,
-            recorder,
-            load,
-            started_at,
-        };
+        reliable.start(&cluster).await;
+        let world = World { cluster, hosts, history, recorder, load, reliable, layout, started_at };
         world.peace().await;
         world
     }
 
     pub async fn begin(&mut self, fault: &Fault) {
+        self.begin_as(fault, workload::effects(fault, self.layout)).await;
+    }
+
+    /// Begins a fault that may have only these effects on reliable clients.
+    pub async fn begin_as(&mut self, fault: &Fault, effects: Vec<Effect>) {
+        for effect in effects {
+            self.reliable.begin(&format!("{fault:?}"), effect);
+        }
         match fault {
             Fault::Kill(nodes) | Fault::Move(nodes) => {
                 return self.stop(nodes, Signal::SIGKILL, fault).await;
@@ -196,7 +205,18 @@ impl World {
             Fault::Flood => self.hosts.ebb(),
             Fault::Unplug(node) => self.hosts.set_link(Host::Node(*node), true),
         }
-        self.history.record(Event::FaultEnd { fault: format!("{fault:?}") });
+        self.announce_end(&format!("{fault:?}"));
+    }
+
+    /// Call this before a scenario begins a fault by its own means. Returns the time.
+    pub fn announce(&self, name: &str, effect: Effect) -> u64 {
+        self.reliable.begin(name, effect);
+        self.history.record(Event::FaultBegin { fault: name.to_owned() })
+    }
+
+    pub fn announce_end(&self, name: &str) -> u64 {
+        self.reliable.end(name);
+        self.history.record(Event::FaultEnd { fault: name.to_owned() })
     }
 
     async fn stop(&mut self, nodes: &[usize], signal: Signal, fault: &Fault) {
@@ -213,7 +233,6 @@ impl World {
     async fn spawn(&mut self, nodes: &[usize]) {
         for node in nodes {
             self.started_at[*node] = self.history.now();
-            self.bustle.on_restart(*node);
             self.cluster.spawn(*node).await;
         }
     }
@@ -248,7 +267,7 @@ impl World {
         }
     }
 
-    /// Waits until the cluster has recovered completely.
+    /// Waits until the cluster has recovered completely. Earlier faults excuse nothing afterwards.
     ///
     /// # Panics
     ///
@@ -271,6 +290,7 @@ impl World {
                     api_id: "dev".to_owned(),
                     ..Default::default()
                 };
+                let all = authorized(TOKEN, all);
                 let entries = self.cluster.grpc(node).await.list_connections(all).await;
                 let entries = entries.ok()?.into_inner().connections.len();
                 let orphans = self.metric(node, "posthorn_directory_orphans").await?;
@@ -278,7 +298,9 @@ impl World {
             })
             .await;
         }
-        Peace { serving, settled: began.elapsed() }
+        let settled = began.elapsed();
+        self.reliable.recover(&self.cluster).await;
+        Peace { serving, settled }
     }
 
     /// Disconnects all clients, waits until no `$disconnect` is pending, and checks the whole history.
@@ -287,9 +309,7 @@ impl World {
     ///
     /// If a guarantee was violated.
     pub async fn finish(mut self, name: &str) {
-        self.bustle.settle().await;
-        self.bustle.goes_on(&self.cluster.running()).await;
-        self.bustle.end().await;
+        self.reliable.finish().await;
         self.load.end().await;
         for node in 0..self.cluster.len() {
             self.until("the directory to be empty", async || {
@@ -304,11 +324,12 @@ impl World {
 
     /// Checks that the nodes' counters match what others observed.
     async fn check_counters(&self, name: &str) {
-        let records = self.history.records();
+        let mut records = self.history.records();
+        records.extend(workload::counted(self.reliable.records()));
         let mut violations = Vec::new();
         for (node, since) in self.started_at.iter().copied().enumerate() {
             let (_, metrics) = self.cluster.get(node, "/metrics").await.expect("the node answers");
-            let counted = Counted { node, since, metrics, further: self.bustle.opened_at(node) };
+            let counted = Counted { node, since, metrics };
             violations.extend(oracle::check_counters(&records, &counted));
         }
         self.demand_none(name, &records, &violations);

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_chaos::build;
+use posthorn_chaos::cells::TOKEN;
 use posthorn_chaos::hosts::Hosts;
 use posthorn_chaos::load::Plan;
 use posthorn_chaos::oracle::{self, End};
@@ -23,7 +24,7 @@ const PLAN: Plan = Plan {
     clients_per_node: 20,
     post_interval: Duration::from_millis(5),
     stay: Some(Duration::from_secs(20)),
-    token: None,
+    token: Some(TOKEN),
 };
 
 fn main() -> ExitCode {

@@ -13,10 +13,10 @@ use tokio::time::sleep;
 
 use super::script::claims_of;
 use crate::cluster::Cluster;
-use crate::hub_client::{HubClient, NOT_RECOVERABLE, RELIABLE};
+use crate::hub_client::{HubClient, NOT_RECOVERABLE};
 use crate::load::Socket;
 use crate::oracle::Inbox;
-use crate::reliable_client::{Heard, Leave, ReliableClient, open};
+use crate::reliable_client::{Heard, ReliableClient, open};
 use crate::{PATIENCE, eventually};
 
 const CONNECTS_AT_ONCE: usize = 50;
@@ -190,7 +190,7 @@ impl Task {
                 Heard::Message(text) => seen.lock().inbox.on_received(text),
                 Heard::Connected(_) => seen.lock().has_lost_connection = true,
             };
-            let code = self.client.read(socket, Leave::Never, on_heard).await;
+            let code = self.client.read(socket, Duration::MAX, on_heard).await;
             seen.lock().was_closed = true;
             if code == Some(NOT_RECOVERABLE) {
                 seen.lock().has_lost_connection = true;
@@ -204,7 +204,7 @@ impl Task {
         loop {
             self.turn += 1;
             let edge = self.edges[self.turn % self.edges.len()];
-            if let Ok(socket) = open(edge, &path, RELIABLE, HANDSHAKE_MAX).await {
+            if let Some(socket) = open(edge, &path, HANDSHAKE_MAX).await {
                 self.seat.seen.lock().returns += 1;
                 return socket;
             }

@@ -157,6 +157,13 @@ pub(super) const BUGS: &[Mutant] = &[
         caught_by: Test::Row("rolling-restart"),
     },
     Mutant {
+        name: "end-reliable-connections-in-a-drain",
+        file: "broker/edge/src/suspension.rs",
+        old: "guard.gateway.clients.hand_over(&guard.handle).await",
+        new: "false",
+        caught_by: Test::Row("rolling-restart"),
+    },
+    Mutant {
         name: "drop-the-queue-before-the-close-frame",
         file: "broker/core/session/src/closing.rs",
         old: "self.queues.is_shut = true;",

@@ -13,8 +13,6 @@ pub struct Counted {
     pub since: u64,
     /// The metrics in Prometheus text format.
     pub metrics: String,
-    /// The connections that it has opened for clients that are not in the history.
-    pub further: RangeInclusive<u64>,
 }
 
 /// The minimum and maximum number of an event. They differ if some outcomes are unknown.
@@ -35,7 +33,7 @@ struct Observed {
 }
 
 pub(super) fn check(records: &[Record], counted: &Counted, violations: &mut Vec<Violation>) {
-    let Counted { node, since, metrics, further } = counted;
+    let Counted { node, since, metrics } = counted;
     let Observed { opened, posts, let_go } = Observed::of(records, *node, *since);
     let sum = |series: &[&str]| series.iter().map(|series| value(metrics, series)).sum::<u64>();
     let mut expect = |what: &str, counted: u64, seen: RangeInclusive<u64>| {
@@ -47,7 +45,7 @@ pub(super) fn check(records: &[Record], counted: &Counted, violations: &mut Vec<
     };
     let told_opened = sum(&["posthorn_connections_opened_total"]);
     let held = told_opened + sum(&["posthorn_connections_taken_over_total"]);
-    expect("opened", told_opened, opened.surely + further.start()..=opened.total() + further.end());
+    expect("opened", told_opened, opened.range());
     expect("closed", sum(&["posthorn_connections_closed_total"]), held..=held);
     expect("open", sum(&["posthorn_connections"]), 0..=0);
     let closes = "posthorn_connections_closed_total{cause=";

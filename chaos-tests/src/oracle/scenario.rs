@@ -198,6 +198,7 @@ impl Scenario {
                 Event::Frozen { node } => _ = frozen.insert(node.to_string(), at),
                 Event::OpenBegin { .. }
                 | Event::OpenFailed { .. }
+                | Event::CallFailed { .. }
                 | Event::FaultBegin { .. }
                 | Event::FaultEnd { .. } => (),
             }

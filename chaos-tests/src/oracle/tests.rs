@@ -270,7 +270,7 @@ fn counters_that_differ_from_the_history_are_found() {
     events.extend(post(3, Outcome::Silence));
     let records = records(&events);
     let counted = |node, since, metrics: String| {
-        check_counters(&records, &Counted { node, since, metrics, further: 0..=0 }).len()
+        check_counters(&records, &Counted { node, since, metrics }).len()
     };
     let owner = |opened: u64, closed: u64, open: u64| {
         format!(

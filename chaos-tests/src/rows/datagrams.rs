@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use super::{Before, POSTS_MET, others, outcomes, posted, posts, term};
+use super::{Before, POSTS_MET, all_answered, others, posted, posts, term};
 use crate::detour::Trick;
-use crate::history::Outcome;
 use crate::world::{Fault, Figure, World};
 
 /// Loses 30 % of the datagrams.
@@ -20,7 +19,7 @@ pub(super) async fn loss(world: &mut World) -> Vec<Figure> {
     world.peace().await;
     let later = self::term(world, leader).await;
     assert!(later <= term + 3.0, "too many elections: the term rose from {term} to {later}");
-    assert_eq!(outcomes(world, since, &[Outcome::Silence]), 0, "each post is answered");
+    all_answered(world, since);
     Vec::new()
 }
 
@@ -31,7 +30,7 @@ pub(super) async fn mtu_black_hole(world: &mut World) -> Vec<Figure> {
     world.begin(&fault).await;
     posted(world, since, POSTS_MET).await;
     let connects = world.connects_at(&others(world, usize::MAX)).await;
-    assert_eq!(outcomes(world, since, &[Outcome::Silence]), 0, "each post is answered");
+    all_answered(world, since);
     world.end(&fault).await;
     vec![("connects", connects)]
 }
@@ -69,7 +68,7 @@ pub(super) async fn late(world: &mut World) -> Vec<Figure> {
         .await;
     world.end(&fault).await;
     world.peace().await;
-    assert_eq!(outcomes(world, since, &[Outcome::Silence]), 0, "each post is answered");
+    all_answered(world, since);
     figures
 }
 

@@ -11,6 +11,7 @@ use crate::clock::Clock;
 use crate::history::Event;
 use crate::hosts::Traffic;
 use crate::power::{Loss, Power};
+use crate::swarm::history::Effect;
 use crate::world::{Fault, Figure, PATIENCE, World};
 
 /// Kills a node that has no vote.
@@ -132,12 +133,12 @@ pub(super) async fn freeze_owner(world: &mut World) -> Vec<Figure> {
     let known = world.connections_of(owner);
     let freezer = Freezer::of(world.cluster.node(owner).pid());
     freezer.take_all_threads();
-    let since = world.history.record(Event::FaultBegin { fault: format!("Freeze({owner})") });
+    let since = world.announce(&format!("Freeze({owner})"), Effect::Silence(owner));
     freeze(world, &freezer, owner).await;
     let reported = world.reported(&known, since).await;
     at_most(reported, PATIENCE + Duration::from_secs(5) + SLACK, "$disconnects");
     drop(freezer);
-    let thawed = world.history.record(Event::FaultEnd { fault: format!("Freeze({owner})") });
+    let thawed = world.announce_end(&format!("Freeze({owner})"));
     all_closed(world, &known, since, 1012).await;
     let fenced = Duration::from_micros(world.history.now() - thawed);
     vec![("$disconnects", reported), ("fenced after thawing", fenced)]
@@ -155,11 +156,11 @@ pub(super) async fn stuck(world: &mut World) -> Vec<Figure> {
             freezer.take_thread(&thread.file_name().to_string_lossy());
         }
     }
-    let since = world.history.record(Event::FaultBegin { fault: format!("Stuck({owner})") });
+    let since = world.announce(&format!("Stuck({owner})"), Effect::Silence(owner));
     freeze(world, &freezer, owner).await;
     let reported = world.reported(&known, since).await;
     drop(freezer);
-    world.history.record(Event::FaultEnd { fault: format!("Stuck({owner})") });
+    world.announce_end(&format!("Stuck({owner})"));
     vec![("$disconnects", reported)]
 }
 
@@ -182,8 +183,8 @@ pub(super) async fn starved(world: &mut World) -> Vec<Figure> {
         let rest = others(world, node);
         let (term, evicted) = (term(world, rest[0]).await, evictions(world).await);
         let processor = ControlGroup::with_processor(10);
+        world.announce(&format!("Starve({node})"), Effect::Silence(node));
         processor.take(world.cluster.node(node).pid());
-        world.history.record(Event::FaultBegin { fault: format!("Starve({node})") });
         let withheld = withheld(&processor) + PERIODS_MET;
         world
             .until("the node to be throttled", async || {
@@ -192,7 +193,7 @@ pub(super) async fn starved(world: &mut World) -> Vec<Figure> {
             .await;
         let connects = world.connects_at(&rest).await;
         drop(processor);
-        world.history.record(Event::FaultEnd { fault: format!("Starve({node})") });
+        world.announce_end(&format!("Starve({node})"));
         world.peace().await;
         let later = super::term(world, rest[0]).await;
         // Without a bound, there would be two elections per second.

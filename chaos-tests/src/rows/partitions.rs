@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    POSTS_MET, SLACK, all_closed, all_paused, at_most, evictions, others, outcomes, posted,
+    POSTS_MET, SLACK, all_answered, all_closed, all_paused, at_most, evictions, others, posted,
     posts_between, term,
 };
 use crate::history::Outcome;
@@ -164,7 +164,7 @@ pub(super) async fn narrow(world: &mut World) -> Vec<Figure> {
     assert_eq!(self::term(world, leader).await, term, "the leader stays");
     world.end(&fault).await;
     world.peace().await;
-    assert_eq!(outcomes(world, since, &[Outcome::Silence]), 0, "each post is answered");
+    all_answered(world, since);
     Vec::new()
 }
 

@@ -259,6 +259,11 @@ impl History {
     pub fn records(&self) -> Vec<Record> {
         self.records.lock().clone()
     }
+
+    pub fn since(&self, time: Time) -> Vec<Record> {
+        let records = self.records.lock();
+        records[records.partition_point(|record| record.at < time)..].to_vec()
+    }
 }
 
 impl ClientKind {

@@ -4,9 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
-use serde_json::json;
-
 use super::bans::{self, Bans};
 use super::{PROCESSORS, hub_api};
 use crate::backend::backend_api;
@@ -23,7 +20,6 @@ use crate::oracle::{self, End};
 use crate::process::Launch;
 use crate::recorder::Recorder;
 use crate::releases::Release;
-use crate::reliable_client::Leave;
 
 const CELLS: [usize; 2] = [0, 1];
 /// For each cell, the hub whose members are there.
@@ -93,7 +89,9 @@ impl Roll {
             load.add_sender(Sender { node: cell, api, cell: Some(1 - cell) }, &PLAN);
         }
         let members = CELLS.map(|cell| {
-            members_of(HUBS[cell], Listeners { api: listeners[1 - cell].api, ..listeners[cell] })
+            let listeners = Listeners { api: listeners[1 - cell].api, ..listeners[cell] };
+            let plan = members::Plan::new(listeners, TOKEN, HUB_KEY);
+            Members::start(members::Plan { name: HUBS[cell], ..plan }, CLIENTS)
         });
         Roll { cells, history, load, members, bans: Bans::default(), _balancers: balancers }
     }
@@ -149,19 +147,4 @@ impl Roll {
         assert_eq!(oracle::check(&records, End::InPeace), []);
         assert_eq!(oracle::lost(&records, 0), 0);
     }
-}
-
-fn members_of(name: &'static str, listeners: Listeners) -> Members {
-    Members::of(members::Plan {
-        name,
-        nodes: vec![listeners],
-        token: Some(TOKEN),
-        key: AccessKey::new(HUB_KEY).unwrap(),
-        claims: json!({}),
-        members: CLIENTS,
-        publish_interval: PLAN.post_interval,
-        handshake_max: Duration::from_secs(4),
-        leave: Leave::WhenSilentFor(Duration::from_secs(5)),
-        allows_strays: false,
-    })
 }

@@ -14,13 +14,11 @@ mod values;
 
 use posthorn_core::auth::hash::Sha256;
 
+use crate::cells::TOKEN;
 use crate::processors::Exclusive;
 
 /// Held by tests that make much load, or measure times.
 pub static PROCESSORS: Exclusive = Exclusive::new();
-
-/// The bearer token of the backend.
-const TOKEN: &str = "the-token-of-the-backend-in-this-test";
 
 /// The settings that give the backend all permissions.
 fn principals() -> String {

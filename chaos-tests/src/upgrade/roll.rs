@@ -5,23 +5,22 @@ use std::time::Duration;
 
 use posthorn::fabric::PROTOCOL_VERSIONS;
 
-use super::values::{self, Fleet};
-use super::{PROCESSORS, TOKEN, principals};
+use super::{PROCESSORS, TOKEN, principals, values};
 use crate::backend::backend_api;
 use crate::balancer::Balancer;
+use crate::checked_load::{CheckedLoad, plan_of_histories};
 use crate::cluster::Cluster;
 use crate::eventually;
 use crate::history::{Event, History, Outcome};
 use crate::hub_key::HUB_KEY;
 use crate::load::{Listeners, Load, Plan};
-use crate::members::{Members, Report};
+use crate::members::{self, Members, Report};
 use crate::oracle::{self, End};
 use crate::process::Launch;
-use crate::readers::{self, Rooms};
 use crate::recorder::Recorder;
 use crate::releases::Release;
-use crate::reliable;
-use crate::server::Server;
+use crate::swarm::history::Effect;
+use crate::swarm::plan::Feature::*;
 
 const CLIENTS: usize = 30;
 const DELIVERY_MAX: Duration = Duration::from_secs(3);
@@ -48,7 +47,7 @@ pub async fn with_posts(release: Release) {
         token: Some(TOKEN),
     };
     let mut load = Load::start(vec![roll.listeners; 3], history.clone(), recorder, &plan);
-    roll.there_and_back(async |_| {
+    roll.there_and_back(None, async |_, _| {
         eventually("all plain clients", || async { load.is_at_home().then_some(()) }).await;
     })
     .await;
@@ -72,38 +71,30 @@ pub async fn with_posts(release: Release) {
     assert_eq!([lost, failed], [0; 2]);
 }
 
-/// Backends publish to groups with histories, and more event streams join at each step. Each stream must get all
+/// Backends publish to groups with histories, which event streams follow. A new reader at each step must get all
 /// messages of its group, once and in one order.
 pub async fn with_histories(release: Release) {
     let _alone = PROCESSORS.lock().await;
-    let backend = Server::start(readers::answer).await;
-    let mut roll = Roll::start(release, readers::apis(&backend.url(), "")).await;
-    let mut rooms = Rooms::open_with(&roll.cluster, format!("Authorization: Bearer {TOKEN}\r\n"));
-    roll.there_and_back(async |cluster| {
-        println!("the longest publish took {:?}", rooms.go_on().await);
-        for node in 0..3 {
-            cluster.await_metric(node, "posthorn_histories_unprotected", 0.0).await;
-        }
-    })
-    .await;
-    rooms.finish().await;
+    let mut load = CheckedLoad::new(plan_of_histories(), [127, 0, 0, 1]).await;
+    let mut roll = Roll::start(release, load.apis()).await;
+    load.start(&roll.cluster).await;
+    let replay = async |cluster: &Cluster, step| load.replay_histories(cluster, step % 3).await;
+    roll.there_and_back(Some(&load), replay).await;
+    load.finish().await;
 }
 
-/// Backends change and remove latest values, and more readers with two copies join at each step. No reader's value may
+/// Backends change and remove latest values, and readers with two copies come and go. No reader's value may
 /// go back, and all readers must reach the last value of each key.
 pub async fn with_values(release: Release) {
     let _alone = PROCESSORS.lock().await;
-    let mut roll = Roll::start(release, values::API.to_owned()).await;
-    let mut fleet = Fleet::start(roll.listeners);
-    roll.there_and_back(async |cluster| {
-        fleet.go_on().await;
-        reliable::await_copies(cluster, CLIENTS + fleet.readers()).await;
-        for node in 0..3 {
-            cluster.await_metric(node, "posthorn_histories_unprotected", 0.0).await;
-        }
-    })
-    .await;
-    fleet.finish().await;
+    let mut plan = plan_of_histories();
+    plan.features = [ReliableClients, Copies, Churn, Publishes, Values].into();
+    let mut load = CheckedLoad::new(plan, [127, 0, 0, 1]).await;
+    let mut roll = Roll::start(release, [values::API, &load.workload.api()].concat()).await;
+    load.start(&roll.cluster).await;
+    let api = roll.listeners.api;
+    roll.there_and_back(Some(&load), async |_, step| values::check_step(api, step).await).await;
+    load.finish().await;
 }
 
 /// Leaders stop or fail. Both successors are of the other release than the leader, or one of each.
@@ -153,26 +144,36 @@ impl Roll {
         let edge = Balancer::start(&cluster, "edge").await;
         let api = Balancer::start(&cluster, "api").await;
         let listeners = Listeners { edge: edge.address, api: api.address };
-        let members = Members::start(listeners, TOKEN, HUB_KEY, CLIENTS);
+        let members = Members::start(members::Plan::new(listeners, TOKEN, HUB_KEY), CLIENTS);
         Roll { cluster, old: release, listeners, members, _balancers: [edge, api] }
     }
 
-    /// Upgrades two nodes, downgrades them, and upgrades all. `settle` waits until the next node may stop.
-    async fn there_and_back(&mut self, mut settle: impl AsyncFnMut(&Cluster)) {
-        let (old, new) = (self.old.launch(), Launch::default());
-        let there_and_back = [(0, &new), (1, &new), (1, &old), (0, &old)];
-        for (node, release) in there_and_back.into_iter().chain([2, 1, 0].map(|node| (node, &new)))
-        {
+    /// Upgrades two nodes, downgrades them, and upgrades all. `check` runs before each step and
+    /// after the last, and gets the number of steps so far.
+    async fn there_and_back(
+        &mut self,
+        load: Option<&CheckedLoad>,
+        check: impl AsyncFn(&Cluster, usize),
+    ) {
+        let old = &self.old.launch();
+        let new = &Launch::default();
+        let steps = [(0, new), (1, new), (1, old), (0, old), (2, new), (1, new), (0, new)];
+        for (step, (node, release)) in steps.into_iter().enumerate() {
             self.await_copies().await;
-            settle(&self.cluster).await;
+            check(&self.cluster, step).await;
             self.await_protocol(self.old.protocol).await;
+            if let Some(load) = load {
+                load.await_calls(300).await;
+                load.recover(&self.cluster).await;
+                load.begin("restart", Effect::Restart(node));
+            }
             self.cluster.stop(node).await;
             self.cluster.equip(node, release.clone());
             self.cluster.bring_up([node]).await;
         }
         self.await_protocol(PROTOCOL_VERSIONS.max).await;
         self.await_copies().await;
-        settle(&self.cluster).await;
+        check(&self.cluster, steps.len()).await;
         // So that the report covers the last step.
         tokio::time::sleep(DELIVERY_MAX).await;
         let Report { accepted, missing, disordered, ended, refused } =

@@ -69,7 +69,8 @@ async fn fill_queue(cluster: &Cluster, history: &History, id: &str) {
     let mut grpc = cluster.grpc(0).await;
     for sequence in 0.. {
         history.record(Event::PostBegin { sender: 0, sequence, connection: id.into(), node: 0 });
-        let outcome = load::ask(&mut grpc, post(id, &text(sequence))).await;
+        let posted = grpc.post_to_connection(post(id, &text(sequence)));
+        let outcome = load::call(history, 0, sequence, posted).await.err().unwrap_or(Outcome::Ok);
         history.record(Event::PostEnd { sender: 0, sequence, outcome });
         if outcome != Outcome::Ok {
             return assert_eq!(outcome, Outcome::Busy);

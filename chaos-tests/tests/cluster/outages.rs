@@ -8,10 +8,10 @@ use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::crowd::{crowd_cluster, echo};
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::hub_key::hub_send;
 use posthorn_chaos::management::Management;
+use posthorn_chaos::reliable::{echo, with_copies};
 use posthorn_chaos::within;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -118,6 +118,6 @@ fn send_to_room(number: u64) -> String {
 
 async fn start(nodes: usize, keys: &str) -> (Backend, Cluster) {
     let backend = Backend::start(echo).await;
-    let cluster = crowd_cluster(nodes, &backend).voters(3).cluster_keys(keys).start().await;
+    let cluster = with_copies(nodes, &backend).voters(3).cluster_keys(keys).start().await;
     (backend, cluster)
 }

@@ -6,12 +6,11 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::cluster::{Cluster, ClusterBuilder};
-use posthorn_chaos::crowd;
 use posthorn_chaos::disk::DiskFaults;
 use posthorn_chaos::eventually;
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::management::Management;
-use posthorn_chaos::reliable::await_copies;
+use posthorn_chaos::reliable::{await_copies, echo, with_copies};
 use posthorn_chaos::server::{Reply, Server};
 
 const LEADER: usize = 0;
@@ -97,8 +96,8 @@ async fn slow_cluster(builder: ClusterBuilder) -> Cluster {
 /// Nothing is committed before the drain, so no node can know of the disk.
 #[tokio::test]
 async fn a_drain_hands_no_connection_to_a_node_whose_disk_has_just_begun_to_hang() {
-    let backend = Backend::start(crowd::echo).await;
-    let builder = crowd::crowd_cluster(3, &backend).settings("drain: { grace_s: 0 }\n");
+    let backend = Backend::start(echo).await;
+    let builder = with_copies(3, &backend).settings("drain: { grace_s: 0 }\n");
     let mut cluster = builder.one_voter().prepare();
     let faults = DiskFaults::build(cluster.folder());
     (0..3).for_each(|node| cluster.equip(node, faults.environment(node)));

@@ -243,7 +243,7 @@ impl Scenario {
             matches!(record.event, Event::PostEnd { outcome: Outcome::Unknown, .. })
         };
         let records = self.history.since(since);
-        assert_eq!(records.iter().find(is_unknown), None);
+        assert_eq!(records.iter().find(is_unknown), None, "{}", self.history.failed_calls(since));
     }
 
     async fn finish(mut self) {

@@ -3,50 +3,55 @@
 use std::sync::Arc;
 
 use nix::sys::signal::Signal;
+use posthorn_chaos::cells::backend_principal;
+use posthorn_chaos::checked_load::{CheckedLoad, plan_of_histories};
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hosts::{Cut, Host, Hosts, Traffic};
-use posthorn_chaos::readers::{self, Rooms};
-use posthorn_chaos::server::Server;
+use posthorn_chaos::swarm::history::Effect;
+
+const LISTENERS: &str = "edge: { listen: '{ip}:8080', insecure: true }\n\
+    api: { listen: '{ip}:8081', insecure: true }\n";
 
 #[test]
 fn no_message_of_a_history_is_lost_doubled_or_out_of_order() {
     let _alone = crate::PROCESSORS.blocking_lock();
     let hosts = Arc::new(Hosts::build(3));
     hosts.run_outside(async || {
-        let backend = Server::start_at((hosts.address(Host::Outside), 0).into(), readers::answer).await;
-        let settings = "edge: { listen: '{ip}:0', insecure: true }\napi: { listen: '{ip}:0', insecure: true, allow_anonymous: true }\n";
-        let apis = readers::apis(&backend.url(), "");
-        let mut cluster = Cluster::of(3).on(&hosts).apis(apis).settings(settings).start().await;
-        let mut rooms = Rooms::open(&cluster);
-        rooms.go_on().await;
-        rooms.go_on().await;
+        let mut load = CheckedLoad::new(plan_of_histories(), hosts.address(Host::Outside)).await;
+        let builder = Cluster::of(3).on(&hosts).apis(load.apis()).settings(LISTENERS);
+        let mut cluster = builder.settings(backend_principal()).start().await;
+        load.start(&cluster).await;
+        go_on(&load, &cluster, 0).await;
         for node in 0..3 {
+            let other = (node + 1) % 3;
+            load.begin("kill", Effect::Crash(node));
             cluster.take(node).kill().await;
-            println!("node {node} killed: the longest publish took {:?}", rooms.go_on().await);
+            go_on(&load, &cluster, other).await;
             cluster.bring_up([node]).await;
-            rooms.look_at(&cluster);
-            recover(&cluster, &mut rooms).await;
+            recover(&load, &cluster, node).await;
 
+            load.begin("pause", Effect::Silence(node));
             cluster.node(node).pause().await;
-            println!("node {node} paused: {:?}", rooms.go_on().await);
+            go_on(&load, &cluster, other).await;
             cluster.node(node).signal(Signal::SIGCONT);
-            recover(&cluster, &mut rooms).await;
+            recover(&load, &cluster, node).await;
 
-            let link = |step| Cut::between(Host::Node(node), Host::Node((node + step) % 3), Traffic::Fabric);
-            hosts.cut(&[1, 2].map(link).concat());
-            println!("node {node} cut off: {:?}", rooms.go_on().await);
+            load.begin("cut", Effect::Silence(node));
+            let link = |to| Cut::between(Host::Node(node), Host::Node(to % 3), Traffic::Fabric);
+            hosts.cut(&[node + 1, node + 2].map(link).concat());
+            go_on(&load, &cluster, other).await;
             hosts.heal();
-            recover(&cluster, &mut rooms).await;
+            recover(&load, &cluster, node).await;
         }
-        rooms.finish().await;
+        load.finish().await;
     });
 }
 
-/// Waits until another node may fail.
-async fn recover(cluster: &Cluster, rooms: &mut Rooms) {
-    rooms.go_on().await;
-    for node in 0..3 {
-        cluster.wait_ready(node).await;
-        cluster.await_metric(node, "posthorn_histories_unprotected", 0.0).await;
-    }
+async fn go_on(load: &CheckedLoad, cluster: &Cluster, node: usize) {
+    tokio::join!(load.replay_histories(cluster, node), load.await_calls(300));
+}
+
+async fn recover(load: &CheckedLoad, cluster: &Cluster, node: usize) {
+    load.recover(cluster).await;
+    go_on(load, cluster, node).await;
 }

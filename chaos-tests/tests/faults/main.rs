@@ -6,6 +6,7 @@
 
 mod absent_cells;
 mod cells;
+mod crowd;
 mod detours;
 mod full_disks;
 mod histories;
@@ -21,6 +22,7 @@ mod strangers;
 use std::sync::Arc;
 use std::time::Duration;
 
+use posthorn_chaos::cells::TOKEN;
 use posthorn_chaos::hosts::Hosts;
 use posthorn_chaos::load::Plan;
 use posthorn_chaos::processors::Exclusive;
@@ -40,7 +42,7 @@ fn guarantees_hold_through_crashes_pauses_and_partitions() {
             clients_per_node: 6,
             post_interval: Duration::from_millis(15),
             stay: Some(Duration::from_secs(20)),
-            token: None,
+            token: Some(TOKEN),
         };
         let mut world = World::start(hosts.clone(), Layout::Three, &plan).await;
         for row in Row::SMOKE {

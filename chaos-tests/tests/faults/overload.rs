@@ -2,15 +2,14 @@
 //! with more clients than one process can hold.
 
 use std::io::Write as _;
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use flate2::write::DeflateEncoder;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cgroup::ControlGroup;
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::crowd::{Crowd, crowd_cluster, echo};
 use posthorn_chaos::hub_key::{hub_send, hub_token};
 use posthorn_chaos::management::Management;
 use posthorn_chaos::process::Launch;
@@ -21,6 +20,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::PROCESSORS;
+use crate::crowd::Crowd;
 
 const CLIENTS: usize = 3000;
 const CALLERS: usize = 256;
@@ -29,8 +29,7 @@ const TO_ALL: &str = "/api/hubs/other/:send";
 #[tokio::test(flavor = "multi_thread")]
 async fn broadcasts_are_slowed_even_at_nodes_with_a_quarter_of_a_core() {
     let _alone = PROCESSORS.lock().await;
-    let (backend, cluster) = start().await;
-    let crowd = Crowd::gather(&cluster, &backend, &[0, 1, 2]).await;
+    let (mut crowd, cluster) = start(&[0, 1, 2]).await;
     let handshake = HANDSHAKE.replace("/dev", "/other");
     let clients = stream::iter(0..CLIENTS).map(|number| open(&cluster, number % 3, &handshake));
     let clients = clients.buffer_unordered(32).map(|client| tokio::spawn(count_until_end(client)));
@@ -46,7 +45,7 @@ async fn broadcasts_are_slowed_even_at_nodes_with_a_quarter_of_a_core() {
     drop(quarters);
     bytes = [bytes[0] + starved[0], bytes[1] + starved[1]];
 
-    assert_eq!(crowd.finish().await.sent_away, 0);
+    assert_eq!(crowd.finish(&cluster).await, []);
     for node in 0..3 {
         cluster.await_value(node, "posthorn_publishes_refused_total", |count| count > 0.0).await;
         cluster.await_metric(node, "posthorn_overloaded", 0.0).await;
@@ -63,8 +62,7 @@ async fn broadcasts_are_slowed_even_at_nodes_with_a_quarter_of_a_core() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_whose_small_messages_take_long_to_handle_do_not_stop_the_others() {
     let _alone = PROCESSORS.lock().await;
-    let (backend, cluster) = start().await;
-    let crowd = Crowd::gather(&cluster, &backend, &[0]).await;
+    let (mut crowd, cluster) = start(&[0]).await;
     let mut encoder = DeflateEncoder::new(Vec::new(), flate2::Compression::best());
     let request = json!({ "type": "sequenceAck", "sequenceId": 0, "pad": vec![0; 65_000] });
     encoder.write_all(request.to_string().as_bytes()).unwrap();
@@ -84,7 +82,7 @@ async fn clients_whose_small_messages_take_long_to_handle_do_not_stop_the_others
     let busy = Duration::from_secs(6);
     let _ = tokio::join!(tokio::time::timeout(busy, sending), tokio::time::sleep(busy));
     assert_eq!(cluster.metric(0, "posthorn_connections").await, Some(4.0));
-    assert_eq!(crowd.finish().await.sent_away, 0);
+    assert_eq!(crowd.finish(&cluster).await, []);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,10 +116,11 @@ async fn a_reload_changes_the_share_of_memory_above_which_clients_are_rejected()
     }
 }
 
-async fn start() -> (Backend, Cluster) {
-    let backend = Backend::start(echo).await;
-    let cluster = crowd_cluster(3, &backend).variable("TOKIO_WORKER_THREADS", "2").start().await;
-    (backend, cluster)
+async fn start(used: &[usize]) -> (Crowd, Cluster) {
+    let mut crowd = Crowd::new(used, Ipv4Addr::LOCALHOST).await;
+    let cluster = crowd.cluster(3).variable("TOKIO_WORKER_THREADS", "2").start().await;
+    crowd.gather(&cluster).await;
+    (crowd, cluster)
 }
 
 async fn open(cluster: &Cluster, node: usize, handshake: &str) -> TcpStream {

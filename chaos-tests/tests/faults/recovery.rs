@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::crowd::{self, Crowd};
 use posthorn_chaos::hosts::{Cut, Host, Hosts, Traffic};
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::reliable::{await_copies, publish};
 use std::time::Duration;
+
+use crate::crowd::Crowd;
 
 #[test]
 fn a_connection_leaves_a_node_that_is_cut_off() {
@@ -48,15 +48,15 @@ fn a_connection_leaves_a_node_that_is_cut_off() {
 fn no_connection_ends_when_all_links_between_nodes_are_cut_for_20_seconds() {
     let hosts = Arc::new(Hosts::build(3));
     hosts.run_outside(async || {
-        let backend =
-            Backend::start_at((hosts.address(Host::Outside), 0).into(), crowd::echo).await;
-        let cluster = crowd::crowd_cluster(3, &backend).on(&hosts).start().await;
-        let crowd = Crowd::gather(&cluster, &backend, &[0, 1, 2]).await;
+        let mut crowd = Crowd::new(&[0, 1, 2], hosts.address(Host::Outside)).await;
+        let cluster = crowd.cluster(3).on(&hosts).start().await;
+        crowd.gather(&cluster).await;
         crowd.goes_on().await;
         let link = |node| Cut::between(Host::Node(node), Host::Node((node + 1) % 3), Traffic::All);
         hosts.cut(&[0, 1, 2].map(link).concat());
         tokio::time::sleep(Duration::from_secs(20)).await;
         hosts.heal();
-        assert!(crowd.finish().await.failed > 0);
+        assert!(crowd.finish(&cluster).await.iter().all(|code| *code == Some(1012)));
+        assert!(!crowd.failures().is_empty());
     });
 }

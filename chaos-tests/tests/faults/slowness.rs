@@ -1,19 +1,34 @@
 //! With the default timings, slow disks, links and processors only slow a busy cluster. A node whose disk hangs steps aside.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use nix::unistd::Pid;
-use posthorn_chaos::bustle::{self, Bustle, RESIDENTS_PER_NODE};
+use posthorn_chaos::audiences::audience_in;
+use posthorn_chaos::cells::{TOKEN, backend_principal};
 use posthorn_chaos::cgroup::ControlGroup;
+use posthorn_chaos::checked_load::{CheckedLoad, guest_url};
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, ECHO_API};
 use posthorn_chaos::detour::Trick;
 use posthorn_chaos::disk::DiskFaults;
-use posthorn_chaos::eventually;
 use posthorn_chaos::hosts::{Host, Hosts};
+use posthorn_chaos::load::{Listeners, channel};
+use posthorn_chaos::management::now_ms;
+use posthorn_chaos::swarm::config::NAME;
+use posthorn_chaos::swarm::history::{Effect, Event, Seen};
+use posthorn_chaos::swarm::plan::Feature::*;
+use posthorn_chaos::swarm::plan::Plan;
+use posthorn_chaos::{authorized, eventually, post, within};
+use posthorn_proto::v1::PublishRequest;
+use posthorn_proto::v1::audience::Members;
+use posthorn_proto::v1::group_service_client::GroupServiceClient;
+use posthorn_proto::v1::publish_request::Payload;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
 const STALLED: &str = "posthorn_replica_stalled";
 
@@ -21,7 +36,10 @@ struct Scene {
     hosts: Arc<Hosts>,
     cluster: Cluster,
     disks: DiskFaults,
-    bustle: Bustle,
+    /// Two reliable clients for each node, which keep resuming at other nodes.
+    load: CheckedLoad,
+    /// By node: reports each successful [`visit`].
+    visits: Vec<Arc<Notify>>,
     /// A plain client at each node that has not been stopped.
     plain: Vec<Option<Client>>,
 }
@@ -89,7 +107,8 @@ fn a_node_whose_disk_hangs_for_a_moment_steps_aside_and_keeps_its_clients() {
         scene.plain[hung].as_mut().unwrap().id().await;
         scene.disks.end(hung, "hold-sync");
         scene.cluster.wait_ready(hung).await;
-        scene.cluster.post(hung, &id, "caught up").await.unwrap();
+        let post = authorized(TOKEN, post(&id, "caught up"));
+        scene.cluster.grpc(hung).await.post_to_connection(post).await.unwrap();
         scene.goes_on().await;
     });
 }
@@ -119,7 +138,7 @@ fn a_node_restarts_while_the_disk_of_another_hangs() {
 fn no_node_steps_aside_while_all_disks_hang() {
     play(3, ", balance: {}", async |scene| {
         (0..3).for_each(|node| scene.disks.begin(node, "hold-sync", ""));
-        tokio::time::sleep(Duration::from_secs(8)).await;
+        sleep(Duration::from_secs(8)).await;
         (0..3).for_each(|node| scene.disks.end(node, "hold-sync"));
         scene.goes_on().await;
         assert!((0..3).all(|node| !scene.cluster.node(node).log().contains("stepping aside")));
@@ -148,36 +167,72 @@ fn play(nodes: usize, edge: &str, scenario: impl AsyncFnOnce(&mut Scene) + Send)
         // The plain clients read only now and then.
         let settings = format!(
             "edge: {{ listen: '{{ip}}:8080', insecure: true, pong_timeout_s: 600{edge} }}\n\
-             api: {{ listen: '{{ip}}:8081', insecure: true, allow_anonymous: true }}\n\
+             api: {{ listen: '{{ip}}:8081', insecure: true }}\n\
              drain: {{ grace_s: 0 }}\n{}",
-            bustle::PRINCIPAL
+            backend_principal()
         );
+        let mut plan =
+            Plan::fixed(nodes, &[ReliableClients, Copies, Reconnects, Publishes, Histories]);
+        plan.pause /= 2;
+        let mut load = CheckedLoad::new(plan, hosts.address(Host::Outside)).await;
         let builder = Cluster::of(nodes).on(&hosts).voters(3);
         let mut cluster =
-            builder.apis([ECHO_API, bustle::API].concat()).settings(settings).prepare();
+            builder.apis([ECHO_API, &load.workload.api()].concat()).settings(settings).prepare();
         let disks = DiskFaults::build(cluster.folder());
         (0..nodes).for_each(|node| cluster.equip(node, disks.environment(node)));
         cluster.bring_up(0..nodes).await;
         let plain = join_all((0..nodes).map(async |node| Some(cluster.client(node).await))).await;
-        let mut scene =
-            Scene { hosts: hosts.clone(), bustle: Bustle::start(&cluster), cluster, disks, plain };
-        scene.await_copies().await;
+        load.start(&cluster).await;
+        // No fault of these tests may end a reliable client's connection, or lose a history.
+        load.workload.begin_fault("all", Effect::Slowness);
+        let visits = (0..nodes).map(|node| keep_visiting(Listeners::of(&cluster, node))).collect();
+        let mut scene = Scene { hosts: hosts.clone(), cluster, disks, load, visits, plain };
         Box::pin(scenario(&mut scene)).await;
+        scene.load.finish().await;
     });
+}
+
+/// The visits end with the test's runtime.
+fn keep_visiting(node: Listeners) -> Arc<Notify> {
+    let successes = Arc::new(Notify::new());
+    let own = successes.clone();
+    tokio::spawn(async move {
+        loop {
+            sleep(Duration::from_millis(300)).await;
+            if timeout(Duration::from_secs(20), Box::pin(visit(node))).await == Ok(Some(())) {
+                own.notify_waiters();
+            }
+        }
+    });
+    successes
+}
+
+/// A new client gets a message from a new history. Both need commits.
+async fn visit(node: Listeners) -> Option<()> {
+    let group = format!("kept-{}-{}", node.edge.ip(), now_ms());
+    let mut client = Client::connect(&guest_url(node.edge, &group)).await.ok()?;
+    let publish = PublishRequest {
+        audience: Some(audience_in(NAME, NAME, Some(Members::Group(group)))),
+        payload: Some(Payload::Text("welcome".to_owned())),
+        ..PublishRequest::default()
+    };
+    GroupServiceClient::new(channel(node.api)).publish(authorized(TOKEN, publish)).await.ok()?;
+    while client.next().await.ok()?.to_text().ok()? != "welcome" {}
+    Some(())
 }
 
 impl Scene {
     /// Its successor must stay, also when it returns.
     async fn kill_leader(&mut self) {
         self.goes_on().await;
-        self.await_copies().await;
+        self.load.recover(&self.cluster).await;
         let leader = self.cluster.leader().await;
         self.plain[leader] = None;
         self.cluster.take(leader).kill().await;
         let next = self.cluster.leader().await;
         self.goes_on().await;
         self.cluster.bring_up([leader]).await;
-        self.await_copies().await;
+        self.load.recover(&self.cluster).await;
         assert_eq!(self.cluster.leader().await, next);
         println!("pauses: {:?}", self.cluster.metric(next, "posthorn_pauses_total").await);
     }
@@ -201,26 +256,37 @@ impl Scene {
     async fn outlast(&mut self, hung: usize) {
         assert_eq!(self.plain[hung].take().unwrap().closed().await.0, 1012);
         let others: Vec<_> = (0..self.cluster.len()).filter(|node| *node != hung).collect();
-        self.bustle.goes_on(&others).await;
+        self.await_service(&others).await;
         self.disks.end(hung, "hold-sync");
         self.cluster.await_metric(hung, STALLED, 0.0).await;
         self.goes_on().await;
     }
 
     async fn goes_on(&mut self) {
-        self.bustle.goes_on(&self.cluster.running()).await;
+        self.await_service(&self.cluster.running()).await;
         join_all(self.plain.iter_mut().flatten().map(Client::id)).await;
-        let seen = self.bustle.seen();
-        println!("visits: {:?}, failed: {:?}", seen.visits, seen.failed_visits);
     }
 
-    async fn await_copies(&self) {
-        eventually("copies of all residents", || async {
-            let count = |node| self.cluster.metric(node, "posthorn_connections_protected");
-            let counts = join_all((0..self.cluster.len()).map(count)).await;
-            let sum: f64 = counts.into_iter().flatten().sum();
-            (sum as usize >= self.cluster.len() * RESIDENTS_PER_NODE).then_some(())
+    /// Waits for a visit at each of these nodes, and until each reliable client has resumed and
+    /// has got a new message.
+    async fn await_service(&self, nodes: &[usize]) {
+        let history = self.load.workload.history();
+        let since = history.now();
+        within("visits", join_all(nodes.iter().map(|node| self.visits[*node].notified()))).await;
+        eventually("all reliable clients to resume", || async {
+            let mut resumed = BTreeSet::new();
+            let mut served = BTreeSet::new();
+            for record in history.since(since) {
+                let Event::Client(client, seen) = record.event else { continue };
+                match seen {
+                    Seen::Resumed(_) => _ = resumed.insert(client),
+                    Seen::Message(call, _) if call > since => served.extend(resumed.take(&client)),
+                    _ => (),
+                }
+            }
+            (served.len() >= self.cluster.len() * 2).then_some(())
         })
         .await;
+        self.load.assert_no_connection_ended();
     }
 }

@@ -109,6 +109,7 @@ async fn report(State(observer): State<Arc<Observer>>) -> (StatusCode, String) {
     )];
     lines.extend(violations.iter().map(|violation| format!("{violation}\n")));
     lines.extend(refusals);
+    lines.push(observer.history.failed_calls(began_at));
     match violations.len() + lost + early + refused {
         0 => (StatusCode::OK, lines.concat()),
         _ => (StatusCode::INTERNAL_SERVER_ERROR, lines.concat()),

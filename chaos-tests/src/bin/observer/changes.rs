@@ -56,7 +56,8 @@ pub async fn start() -> Router {
         token: Some(token),
     };
     let load = Load::start(vec![listeners], history.clone(), recorder, &plan);
-    let members = Members::start(listeners, token, &variable("HUB_KEY"), MEMBERS);
+    let members =
+        Members::start(members::Plan::new(listeners, token, &variable("HUB_KEY")), MEMBERS);
     let observer = Observer { history, load, members, reported_until: Mutex::new(0) };
     Router::new()
         .route("/connected", get(connected))

@@ -19,7 +19,7 @@ use hyper::Request;
 use hyper::body::Bytes;
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::rt::TokioExecutor;
-use posthorn_chaos::members::{Members, Report};
+use posthorn_chaos::members::{Members, Plan, Report};
 use tokio::net::lookup_host;
 
 use crate::{DELIVERY_MAX, connect, listeners, number, variable};
@@ -53,12 +53,13 @@ struct Node {
 pub async fn start() -> Router {
     let token: &'static str = variable("TOKEN").leak();
     let listeners = listeners().await;
-    let (key, members) = (variable("HUB_KEY"), number("MEMBERS"));
+    let mut plan = Plan::new(listeners, token, &variable("HUB_KEY"));
+    plan.publish_interval = PUBLISH_INTERVAL;
     let crowd = Arc::new(Crowd {
         token,
         admin: variable("ADMIN"),
         clients: number("CLIENTS"),
-        members: Members::start_with(listeners, token, &key, members, PUBLISH_INTERVAL),
+        members: Members::start(plan, number("MEMBERS")),
         connected: AtomicUsize::new(0),
         closed: AtomicUsize::new(0),
         peak: AtomicUsize::new(0),

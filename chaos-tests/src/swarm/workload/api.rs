@@ -178,6 +178,7 @@ impl Attempt<'_> {
 
     fn post(&self, id: &str, name: Time) -> v1::PostToConnectionRequest {
         let mut post = crate::post(id, &self.text(name));
+        post.idempotency_key = self.key();
         if self.call.has(Feature::WaitFor) {
             post.set_wait_for(v1::WaitFor::Answered);
         }
@@ -188,6 +189,7 @@ impl Attempt<'_> {
         let mut publish = v1::PublishRequest {
             audience: Some(self.audience()),
             payload: Some(v1::publish_request::Payload::Text(self.text(name))),
+            idempotency_key: self.key(),
             version: if self.call.has(Feature::Versions) { name } else { 0 },
             arrival_wait_ms: if self.call.has(Feature::Arrivals) { 300 } else { 0 },
             ..Default::default()
@@ -224,6 +226,11 @@ impl Attempt<'_> {
     fn text(&self, name: Time) -> String {
         let padding = if self.call.has(Feature::LargeMessages) { 12_000 } else { 0 };
         format!("m{name}{}", " ".repeat(padding))
+    }
+
+    /// Nodes before 0.6.0 ignore the header for messages by gRPC.
+    fn key(&self) -> String {
+        self.number.map(|_| self.name.to_string()).unwrap_or_default()
     }
 
     fn request<T>(&self, message: T) -> Request<T> {

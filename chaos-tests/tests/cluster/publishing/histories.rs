@@ -2,12 +2,15 @@
 
 use futures_util::future::join_all;
 use posthorn_chaos::audiences::{group, user};
+use posthorn_chaos::cells::backend_principal;
+use posthorn_chaos::checked_load::{CheckedLoad, plan_of_histories};
 use posthorn_chaos::client::Client;
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::hub_client::{HubClient, open};
 use posthorn_chaos::hub_key::hub_token;
-use posthorn_chaos::readers::Rooms;
 use posthorn_chaos::reliable::await_copies;
+use posthorn_chaos::swarm::history::Effect;
 use posthorn_core::auth::hash::Sha256;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::read_history_request::Start;
@@ -253,15 +256,20 @@ async fn a_reader_that_is_slow_or_moves_catches_up_from_the_history() {
 
 #[tokio::test]
 async fn a_history_survives_rolling_restarts() {
-    let mut stage = Stage::start(3).await;
-    let mut rooms = Rooms::open(&stage.cluster);
+    let mut load = CheckedLoad::new(plan_of_histories(), [127, 0, 0, 1]).await;
+    let mut cluster = Cluster::of(3).apis(load.apis()).settings(backend_principal()).prepare();
+    (0..3).for_each(|node| cluster.fix_ports(node));
+    cluster.bring_up(0..3).await;
+    load.start(&cluster).await;
     for node in 0..3 {
-        rooms.go_on().await;
-        stage.cluster.stop(node).await;
-        stage.cluster.bring_up([node]).await;
-        rooms.look_at(&stage.cluster);
+        load.await_calls(100).await;
+        load.begin("restart", Effect::Restart(node));
+        cluster.stop(node).await;
+        cluster.bring_up([node]).await;
+        load.replay_histories(&cluster, node).await;
+        load.recover(&cluster).await;
     }
-    rooms.finish().await;
+    load.finish().await;
 }
 
 #[tokio::test]

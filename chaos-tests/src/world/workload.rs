@@ -1,0 +1,105 @@
+//! Translates between a world and the swarm's workload that runs in it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{Fault, Layout};
+use crate::detour::Trick;
+use crate::history::{Event, Outcome, Record};
+use crate::hosts::{Cut, Host};
+use crate::swarm::history::{self as swarm, Effect, Seen, Target};
+use crate::swarm::plan::Feature::*;
+use crate::swarm::plan::Plan;
+
+/// Half of the longest round trip that the guarantees cover with the default timeouts.
+const DELAY_MAX: Duration = Duration::from_millis(150);
+/// If all links lose more, any node may be evicted.
+const LOSS_PERCENT_MAX: u8 = 10;
+
+/// Clients with two copies that read histories, and keep resuming at other nodes.
+pub(super) fn plan(layout: Layout) -> Plan {
+    let features = [ReliableClients, Copies, Reconnects, Churn, ClientJoins, Publishes, Histories];
+    Plan::fixed(layout.nodes() as usize, &features)
+}
+
+/// The least harm that the guarantees allow a fault to do.
+pub(super) fn effects(fault: &Fault, layout: Layout) -> Vec<Effect> {
+    let count = layout.nodes() as usize;
+    let all_silent = (0..count).map(Effect::Silence).collect();
+    match *fault {
+        Fault::Kill(ref nodes) | Fault::Move(ref nodes) => {
+            nodes.iter().copied().map(Effect::Crash).collect()
+        }
+        Fault::Drain(node) => vec![Effect::Restart(node)],
+        Fault::Pause(node) | Fault::Unplug(node) => vec![Effect::Silence(node)],
+        Fault::Nameless | Fault::Flood => vec![Effect::Harmless],
+        Fault::Cut(ref cuts) => effects_of_cuts(cuts, count),
+        Fault::Loss(percent) | Fault::Play(Trick::Refuse(percent))
+            if percent > LOSS_PERCENT_MAX =>
+        {
+            all_silent
+        }
+        Fault::Play(Trick::Delay { mean, spread })
+            if mean + spread > DELAY_MAX && layout != Layout::Far =>
+        {
+            all_silent
+        }
+        Fault::Loss(_) | Fault::Mtu(_) | Fault::Narrow { .. } | Fault::Play(_) => {
+            vec![Effect::Slowness]
+        }
+    }
+}
+
+/// The handshakes and posts of the workload, because the nodes count these, too.
+pub(super) fn counted(records: Vec<swarm::Record>) -> Vec<Record> {
+    let mut counted = Vec::new();
+    let mut add = |at, event| counted.push(Record { at, event });
+    let mut dials = BTreeSet::new();
+    let mut posts = BTreeSet::new();
+    for swarm::Record { at, event } in records {
+        let mut post = |sender, node, outcome| {
+            let connection = String::new();
+            add(sender, Event::PostBegin { sender, sequence: at, connection, node });
+            add(at, Event::PostEnd { sender, sequence: at, outcome });
+        };
+        match event {
+            swarm::Event::Dial(login) => {
+                dials.insert(at);
+                add(at, Event::OpenBegin { client: at, node: login.node });
+            }
+            swarm::Event::Client(client, Seen::Opened(connection)) => {
+                dials.remove(&client);
+                add(at, Event::Opened { client, connection });
+            }
+            swarm::Event::Client(client, Seen::Refused(failure)) if dials.contains(&client) => {
+                add(at, Event::OpenFailed { client, status: failure.status.parse().ok() });
+            }
+            swarm::Event::Call(swarm::Call {
+                target: Target::Connection(_), client: None, ..
+            }) => _ = posts.insert(at),
+            swarm::Event::Failed(call, failure) if posts.contains(&call) => {
+                let is_gone = failure.status == "CONNECTION_GONE";
+                post(call, failure.node, if is_gone { Outcome::Gone } else { Outcome::Silence });
+            }
+            swarm::Event::Done(call, reply)
+                if posts.contains(&call) && reply.outcome == swarm::Outcome::Succeeded =>
+            {
+                post(call, reply.node, Outcome::Ok);
+            }
+            _ => (),
+        }
+    }
+    counted
+}
+
+/// A majority evicts the nodes that reach none. Without a majority, all nodes only pause.
+fn effects_of_cuts(cuts: &[Cut], count: usize) -> Vec<Effect> {
+    let is_cut =
+        |from, to| cuts.iter().any(|cut| cut.from == Host::Node(from) && cut.to == Host::Node(to));
+    let reach = |one| (0..count).filter(|to| !is_cut(one, *to) && !is_cut(*to, one)).count();
+    let alone: Vec<_> = (0..count).filter(|node| reach(*node) <= count / 2).collect();
+    if alone.is_empty() || alone.len() == count {
+        return vec![Effect::Slowness];
+    }
+    alone.into_iter().map(Effect::Silence).collect()
+}
