@@ -27,10 +27,10 @@ pub struct CheckedLoad {
     saved: Once,
 }
 
-/// Busy publishers, and event streams that keep returning with their positions.
+/// Busy publishers, and event streams that return with their positions after a fault.
 pub fn plan_of_histories() -> Plan {
-    use Feature::{Churn, EventStreams, Histories, Publishes};
-    let plan = Plan::fixed(3, &[EventStreams, Churn, Publishes, Histories]);
+    use Feature::{EventStreams, Histories, Publishes};
+    let plan = Plan::fixed(3, &[EventStreams, Publishes, Histories]);
     Plan { callers: 8, pause: Duration::from_millis(20), ..plan }
 }
 

@@ -326,10 +326,17 @@ async fn orphans(world: &mut World) -> Vec<Figure> {
     let lost = world.connections_of(owner);
     world.recorder.answer_disconnects_with(500);
     for dies in [owner, successor, leader] {
-        let (orphans, died_at) = (world.connections_of(dies), world.history.now());
+        let died_at = world.history.now();
         let fault = Fault::Kill(vec![dies]);
         world.begin(&fault).await;
-        world.reported(&orphans, died_at).await;
+        if dies == owner {
+            world.reported(&lost, died_at).await;
+        } else {
+            // By now, nodes may count the backend as down, and try only a few calls.
+            let before = evictions(world).await;
+            let is_evicted = async || (evictions(world).await > before).then_some(());
+            world.until("an eviction", is_evicted).await;
+        }
         world.end(&fault).await;
         world.reliable.recover(&world.cluster).await;
     }
@@ -487,14 +494,13 @@ fn posts(
     ended
 }
 
-/// Waits until this many posts that began after `since` have ended.
+/// Waits until this many posts that began after `since` have ended. Each quarter has its own time
+/// limit, because a busy machine makes few posts.
 async fn posted(world: &World, since: u64, count: usize) {
-    world
-        .until("posts to end", async || {
-            let ended = posts(&world.history.since(since), |_, _| true).len();
-            (ended >= count).then_some(())
-        })
-        .await;
+    let ended = || posts(&world.history.since(since), |_, _| true).len();
+    for goal in (1..=4).map(|quarters| count * quarters / 4) {
+        world.until("posts to end", async || (ended() >= goal).then_some(())).await;
+    }
 }
 
 fn outcomes(world: &World, since: u64, asked: &[Outcome]) -> usize {

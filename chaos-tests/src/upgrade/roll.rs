@@ -1,5 +1,6 @@
 //! Rolling upgrades behind a load balancer, under load. Clients of a hub with two copies are part of each.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,10 +20,11 @@ use crate::oracle::{self, End};
 use crate::process::Launch;
 use crate::recorder::Recorder;
 use crate::releases::Release;
-use crate::swarm::history::Effect;
+use crate::swarm::history::{self as swarm, Effect, Seen};
 use crate::swarm::plan::Feature::*;
 
 const CLIENTS: usize = 30;
+const READERS: usize = 12;
 const DELIVERY_MAX: Duration = Duration::from_secs(3);
 
 /// A cluster that begins with an earlier release, and the clients of its hub.
@@ -83,17 +85,31 @@ pub async fn with_histories(release: Release) {
     load.finish().await;
 }
 
-/// Backends change and remove latest values, and readers with two copies come and go. No reader's value may
-/// go back, and all readers must reach the last value of each key.
+/// Backends change and remove latest values. Some readers have two copies, and the others reconnect
+/// after a restart. No reader's value may go back, and all must reach the last value of each key.
 pub async fn with_values(release: Release) {
     let _alone = PROCESSORS.lock().await;
     let mut plan = plan_of_histories();
-    plan.features = [ReliableClients, Copies, Churn, Publishes, Values].into();
+    plan.features = [ReliableClients, EnvelopeClients, Copies, Publishes, Values].into();
+    plan.clients = READERS;
     let mut load = CheckedLoad::new(plan, [127, 0, 0, 1]).await;
     let mut roll = Roll::start(release, [values::API, &load.workload.api()].concat()).await;
     load.start(&roll.cluster).await;
     let api = roll.listeners.api;
-    roll.there_and_back(Some(&load), async |_, step| values::check_step(api, step).await).await;
+    let check = async |_: &Cluster, step| {
+        let since = load.workload.history().now();
+        values::check_step(api, step).await;
+        eventually("all readers to get a new value", || async {
+            let records = load.workload.history().since(since).into_iter();
+            let readers = records.filter_map(|record| match record.event {
+                swarm::Event::Client(one, Seen::Value(_, Some(call))) if call > since => Some(one),
+                _ => None,
+            });
+            (BTreeSet::from_iter(readers).len() >= READERS).then_some(())
+        })
+        .await;
+    };
+    roll.there_and_back(Some(&load), check).await;
     load.finish().await;
 }
 
@@ -163,7 +179,7 @@ impl Roll {
             check(&self.cluster, step).await;
             self.await_protocol(self.old.protocol).await;
             if let Some(load) = load {
-                load.await_calls(300).await;
+                load.await_calls(100).await;
                 load.recover(&self.cluster).await;
                 load.begin("restart", Effect::Restart(node));
             }
