@@ -15,6 +15,9 @@ use posthorn_chaos::swarm::history::{Event, Record};
 use posthorn_chaos::swarm::plan::{Choices, Feature, Plan};
 use posthorn_chaos::{build, failures, history, releases, swarm};
 
+/// Ends a search in which nothing works, before it fills the disk.
+const FAILURES_MAX: usize = 50;
+
 /// Tests real nodes with random features and faults
 #[derive(Parser)]
 struct Options {
@@ -77,7 +80,7 @@ fn main() -> ExitCode {
 impl Search {
     fn next(&self) -> Option<u64> {
         let is_over = |minutes| self.began.elapsed() > Duration::from_secs(60) * minutes;
-        if self.options.minutes.is_some_and(is_over) {
+        if self.options.minutes.is_some_and(is_over) || self.failed.lock().len() >= FAILURES_MAX {
             return None;
         }
         self.seeds.lock().next()

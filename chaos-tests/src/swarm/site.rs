@@ -66,7 +66,10 @@ impl Site {
             let edge = config::edge(plan, "{ip}:0");
             let settings = format!("edge: {edge}\n{}", backend_principal());
             let mut builder = Cluster::of(plan.nodes_of(cell).len()).voters(3).apis("");
-            builder = builder.settings(settings + &principal(LINK_TOKEN, "*/*/cell"));
+            builder = builder.settings(settings);
+            if plan.has(Cells) {
+                builder = builder.settings(principal(LINK_TOKEN, "*/*/cell"));
+            }
             if let Some(hosts) = &hosts {
                 builder = builder.on(hosts);
             }

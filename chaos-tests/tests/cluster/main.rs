@@ -72,6 +72,7 @@ mod slow_commits;
 mod snapshots;
 mod stage;
 mod surface;
+mod swarm;
 mod tail;
 mod teams;
 mod throttling;

@@ -84,6 +84,8 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
         _ if !failure.is_temporary() => false,
         _ if is_request && facts.causes.has(Effect::BackendFails, began, at) => true,
         _ if call.has(Feature::WaitFor) && (is_away || is_ending) => true,
+        // A repetition gets the answer of the first post.
+        _ if call.has(Feature::WaitFor) => may_be_unavailable(facts, call.name, at),
         _ if call.client.is_some() && is_ending => true,
         _ => may_be_unavailable(facts, began, at),
     }
@@ -118,6 +120,8 @@ fn may_refuse(facts: &Facts<'_>, connection: &Connection<'_>, failure: &Failure,
         "401" => bans.any(|ban| ban.operation != Operation::Block),
         "403" => bans.any(|ban| ban.operation == Operation::Block && began < lifted(facts, ban)),
         TIMEOUT if failure.took < ANSWER_MAX => true,
+        // A backend has closed the user's connections during the handshake.
+        "503" if connection.opened > at && !connection.closes.is_empty() => true,
         "500" | "502" | "503" if facts.causes.has(Effect::BackendFails, began, at) => true,
         _ => failure.is_temporary() && may_be_unavailable(facts, began, at),
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Findings;
 use super::facts::{CallFacts, Connection, Facts};
-use crate::swarm::history::{Effect, NEVER, Operation, Outcome, Seen, Target, Time};
+use crate::swarm::history::{ClientKind, Effect, NEVER, Operation, Outcome, Seen, Target, Time};
 use crate::swarm::plan::Feature;
 use crate::swarm::workload::STREAM_PIECES;
 
@@ -113,7 +113,9 @@ pub(super) fn receipts(facts: &Facts<'_>, findings: &mut Findings) {
             findings.add("no reliable client has the message that has arrived", &[call.name]);
         }
         let is_answered = call.has(Feature::WaitFor) && call.has_succeeded();
-        if is_answered && !recipients.any(|one| has_it(one) || one.ended < call.ended) {
+        let cannot_answer = |one: &Connection<'_>| one.login.kind == ClientKind::EventStream;
+        let is_right = |one| has_it(one) || cannot_answer(one) || one.ended < call.ended;
+        if is_answered && !recipients.any(is_right) {
             findings.add("the client has not read the message that it has answered", &[call.name]);
         }
     }

@@ -11,6 +11,8 @@ mod histories;
 mod membership;
 mod messages;
 mod state;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -65,7 +65,9 @@ impl Caller {
             if is_temporary {
                 self.failed_at.insert(node, Instant::now());
             }
-            if is_single || !is_temporary {
+            // A repetition gets the answer of the first post, also if that has not got far enough.
+            let is_futile = call.has(Feature::WaitFor) && number > Some(2);
+            if is_single || is_futile || !is_temporary {
                 break;
             }
             if began.elapsed() > CALL_MAX {

@@ -1,0 +1,209 @@
+//! Each checker rejects a short history, and an excuse holds only within its limits.
+
+use super::{CHECKERS, check};
+use crate::swarm::history::*;
+use crate::swarm::plan::Feature::{Copies, Histories};
+use crate::swarm::plan::Plan;
+
+const SEND: Operation = Operation::Send { except: None };
+
+/// A history in which a reliable client of `ann` is in three groups, and has two copies.
+struct Story {
+    records: Vec<Record>,
+    client: Time,
+}
+
+impl Story {
+    fn new() -> Story {
+        let plan = Plan::fixed(3, &[Copies, Histories]);
+        let mut story = Story { records: History::new(&plan).records(), client: 0 };
+        story.connect("first");
+        story
+    }
+
+    fn add(&mut self, event: Event) -> Time {
+        let at = self.records.last().unwrap().at + SECOND;
+        self.records.push(Record { at, event });
+        at
+    }
+
+    fn connect(&mut self, id: &str) {
+        self.client = self.add(Event::Dial(Login {
+            kind: ClientKind::Reliable,
+            node: 0,
+            user: "ann".into(),
+            token: None,
+            groups: ["chat-0", "kept-0", "values"].map(String::from).into(),
+            after: Vec::new(),
+            is_unwelcome: false,
+        }));
+        self.invoke(id, "$connect", self.client);
+        self.see(Seen::Opened(id.into()));
+        self.add(Event::Located { connection: self.client, owner: 0, standby: Some(1) });
+    }
+
+    fn invoke(&mut self, id: &str, route: &str, origin: Time) {
+        let [id, route, run, reason] = [id, route, "0/1", ""].map(String::from);
+        let origin = Some(origin);
+        self.add(Event::Backend(Invocation { id, route, origin, run, reason, status: 200 }));
+    }
+
+    fn see(&mut self, seen: Seen) {
+        self.add(Event::Client(self.client, seen));
+    }
+
+    /// `to` is a group or `ann`.
+    fn call_with(&mut self, operation: Operation, to: &str, reply: Reply) -> Time {
+        let target = if to == "ann" { Target::User } else { Target::Group };
+        let call = self.add(Event::Call(Call::new(0, operation, target(to.into()))));
+        self.add(Event::Done(call, reply));
+        call
+    }
+
+    fn call(&mut self, operation: Operation, to: &str) -> Time {
+        self.call_with(operation, to, Reply::default())
+    }
+
+    fn deliver(&mut self, to: &str, position: Option<&str>) -> Time {
+        let call = self.call(SEND, to);
+        self.see(Seen::Message(call, position.map(String::from)));
+        call
+    }
+
+    fn reset(&mut self) {
+        let [name, reason] = ["reset", "lost"].map(String::from);
+        let topic = Target::Group("kept-0".into());
+        self.see(Seen::Notice(Notice { name, topic, position: None, reason, users: Vec::new() }));
+    }
+
+    fn fault(&mut self, effect: Effect) {
+        let fault = self.add(Event::Fault { name: String::new(), effect });
+        self.add(Event::FaultEnded(fault));
+    }
+
+    fn violated(&self) -> Vec<&'static str> {
+        check(&self.records).iter().map(|violation| violation.checker).collect()
+    }
+}
+
+const WRONG: &[(&str, fn(&mut Story))] = &[
+    ("recipients", |story| {
+        story.call(Operation::Remove("chat-0".into()), "ann");
+        story.deliver("chat-0", None);
+    }),
+    ("once", |story| {
+        let call = story.deliver("chat-0", None);
+        story.see(Seen::Message(call, None));
+    }),
+    ("order", |story| {
+        let first = story.call(SEND, "chat-0");
+        story.deliver("chat-0", None);
+        story.see(Seen::Message(first, None));
+    }),
+    ("delivery", |story| {
+        story.call(SEND, "chat-0");
+        story.deliver("chat-0", None);
+    }),
+    ("delivery", |story| {
+        story.call(SEND, "kept-0");
+        story.call(Operation::Remove("kept-0".into()), "ann");
+        story.deliver("chat-0", None);
+    }),
+    ("delivery", |story| {
+        story.call(SEND, "kept-0");
+        story.call(Operation::Block, "ann");
+        story.see(Seen::Ended(Some(4403), String::new()));
+    }),
+    ("receipts", |story| {
+        story.call_with(SEND, "ann", Reply { has_arrived: true, ..Reply::default() });
+    }),
+    ("streams", |story| {
+        let piece = story.call(SEND, "chat-0");
+        story.see(Seen::StreamCompleted(piece));
+    }),
+    ("positions", |story| _ = ["1.a", "3.a"].map(|at| story.deliver("kept-0", Some(at)))),
+    ("resets", |story| {
+        story.fault(Effect::Crash(0));
+        story.reset();
+    }),
+    ("cells", |story| {
+        story.fault(Effect::Crash(0));
+        story.call_with(SEND, "chat-1", Reply { absent_cells: 1, ..Reply::default() });
+    }),
+    ("values", |story| {
+        let calls = [0, 1].map(|_| story.call(Operation::SetValue("key".into()), "values"));
+        calls.into_iter().rev().for_each(|call| story.see(Seen::Value("key".into(), Some(call))));
+    }),
+    ("values", |story| {
+        story.call(Operation::SetValue("key".into()), "values");
+        story.add(Event::AtRest);
+    }),
+    ("lists", |story| {
+        story.call(Operation::List, "chat-0");
+        story.deliver("chat-0", None);
+    }),
+    ("presence", |story| {
+        story.add(Event::Watched { group: "chat-0".into(), members: Vec::new() });
+        story.add(Event::AtRest);
+    }),
+    ("lifecycle", |story| _ = story.add(Event::Finished)),
+    ("requests", |story| _ = story.call(Operation::Request("ask".into()), "ann")),
+    ("ends", |story| story.see(Seen::Lost(None))),
+    ("finality", |story| {
+        story.call(Operation::Close, "ann");
+        story.deliver("chat-0", None);
+    }),
+    ("bans", |story| {
+        story.call(Operation::Block, "ann");
+        story.connect("second");
+    }),
+    ("errors", |story| {
+        story.fault(Effect::Crash(0));
+        story.add(Event::Recovered);
+        let call = story.call(SEND, "chat-1");
+        story.add(Event::Failed(call, Failure::new("NO_QUORUM", "")));
+    }),
+    ("handshakes", |story| story.see(Seen::Refused(Failure::new("503", "")))),
+    ("recovery", |story| story.see(Seen::Garbled(String::new()))),
+];
+
+#[test]
+fn each_checker_rejects_a_history_and_is_in_the_manual() {
+    for (checker, tell) in WRONG {
+        let mut story = Story::new();
+        tell(&mut story);
+        assert_eq!(story.violated(), [*checker]);
+    }
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/developing.md");
+    let manual = std::fs::read_to_string(path).unwrap();
+    for (checker, _) in CHECKERS {
+        assert!(WRONG.iter().any(|(name, _)| name == checker), "{checker} has no case");
+        assert!(manual.contains(&format!("| `{checker}` |")), "{checker} is not in the manual");
+    }
+}
+
+#[test]
+fn only_a_second_failure_before_the_recovery_may_end_a_protected_connection() {
+    for effect in [Effect::Restart, Effect::Crash, Effect::Silence] {
+        for recovers in [true, false] {
+            let mut story = Story::new();
+            story.fault(effect(0));
+            if recovers {
+                story.add(Event::Recovered);
+            }
+            story.fault(effect(1));
+            story.see(Seen::Ended(Some(1008), String::new()));
+            assert_eq!(story.violated() == ["ends"], recovers, "{:?}", effect(0));
+        }
+    }
+}
+
+#[test]
+fn a_stall_of_the_machine_excuses_an_error_but_no_loss() {
+    let mut story = Story::new();
+    story.add(Event::Stalled(0));
+    let call = story.call(SEND, "chat-0");
+    story.add(Event::Failed(call, Failure::new("NO_QUORUM", "")));
+    story.deliver("chat-0", None);
+    assert_eq!(story.violated(), ["delivery"]);
+}

@@ -1,0 +1,36 @@
+//! Short runs of the swarm test, with the faults that need neither root nor another binary.
+
+use posthorn_chaos::swarm::check::explain;
+use posthorn_chaos::swarm::history::{Event, Record, Seen};
+use posthorn_chaos::swarm::plan::Feature::{self, *};
+use posthorn_chaos::swarm::plan::{Choices, NETWORK_FAULTS, Plan};
+use posthorn_chaos::{failures, swarm};
+
+#[test]
+fn promises_hold_while_a_node_restarts() {
+    run(1, Restart, &[Histories, Values]);
+}
+
+#[test]
+fn promises_hold_while_a_node_freezes() {
+    run(8, Freeze, &[ClientJoins, GroupChanges]);
+}
+
+#[test]
+fn promises_hold_while_a_node_of_a_cell_is_killed() {
+    run(2, Kill, &[Cells]);
+}
+
+fn run(seed: u64, fault: Feature, features: &[Feature]) {
+    let choices = Choices {
+        with: [&[fault, ReliableClients, Copies, Posts, Publishes], features].concat(),
+        without: [&NETWORK_FAULTS[..], &[LastRelease, Overlaps]].concat(),
+        known_bugs: false,
+    };
+    let mut plan = Plan::random(seed, &choices);
+    plan.features.retain(|feature| !feature.is_fault() || *feature == fault);
+    let swarm::Report { records, violations } = swarm::run(&plan, 1, &failures::folder());
+    assert!(violations.is_empty(), "{}", explain(&records, &violations));
+    let mut later = records.iter().skip_while(|one| !matches!(one.event, Event::Fault { .. }));
+    assert!(later.any(|Record { event, .. }| matches!(event, Event::Client(_, Seen::Message(..)))));
+}
