@@ -1,7 +1,7 @@
 //! One node for the unit tests of the components. The test plays the other nodes, and lets time pass.
 
 use std::mem;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -40,6 +40,7 @@ pub(super) const RETENTION: Retention =
 /// Commits and synchronizations succeed in the next turn.
 pub(super) struct TestHost {
     start: Instant,
+    pub(super) is_paused: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -64,7 +65,11 @@ struct Counter(AtomicI64);
 
 /// The run [`HERE`] in a cluster of these runs.
 pub(super) fn node(runs: &[NodeRun]) -> Arc<Delivery<TestHost>> {
-    let host = Arc::new(TestHost { start: Instant::now(), state: Mutex::default() });
+    let host = Arc::new(TestHost {
+        start: Instant::now(),
+        is_paused: false.into(),
+        state: Mutex::default(),
+    });
     host.commit(&directory::Command::Raise { version: VERSION_3 });
     for &run in runs {
         let disk = DiskId(run.node.0.into());
@@ -272,7 +277,8 @@ impl Host for TestHost {
     }
 
     fn lease_status(&self) -> LeaseStatus {
-        LeaseStatus { run: Some(HERE), is_held: true, ..LeaseStatus::default() }
+        let is_held = !self.is_paused.load(Ordering::SeqCst);
+        LeaseStatus { run: Some(HERE), is_held, ..LeaseStatus::default() }
     }
 
     fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> T {

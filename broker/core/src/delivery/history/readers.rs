@@ -220,6 +220,10 @@ impl<H: Host> Readers<H> {
                     move |page| {
                         this.state.lock().reading -= 1;
                         match page {
+                            // This run may be evicted, so that removals succeed without it.
+                            Ok(_) if !this.host.lease_status().is_held => {
+                                this.on_read_failed(topic, DeliverError::NO_QUORUM, readers);
+                            }
                             Ok(page) => {
                                 let encodings =
                                     page.messages.iter().map(|_| Encodings::default()).collect();

@@ -33,3 +33,16 @@ fn a_deletion_is_repeated_only_if_it_has_not_arrived() {
     }
     assert_eq!((node.host.sent(), results.take()), (vec![], vec![Err(DeliverError::Unknown)]));
 }
+
+#[test]
+fn a_node_without_its_lease_gives_no_page_to_a_client() {
+    let node = node(&[OTHER]);
+    let client = open(&node, 1, KEPT);
+    node.readers.begin_reading(&client, |_| true, drop);
+    for is_paused in [true, false] {
+        node.host.pass_ms(1000);
+        node.host.is_paused.store(is_paused, Ordering::SeqCst);
+        node.host.reply("rpc", rpc_reply(Reply { epoch: 1, ..Verdict::Done.into() }));
+        assert_eq!(node.readers.lacks_position(&client, |_| true), is_paused);
+    }
+}

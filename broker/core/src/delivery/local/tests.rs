@@ -9,7 +9,6 @@ use posthorn_types::message::post::Post;
 use posthorn_types::message::topic::Audience;
 
 use super::*;
-use crate::delivery::peers::rpc::Verdict;
 use crate::delivery::request::{Lost, PeerReply};
 use crate::delivery::tests::*;
 
@@ -148,7 +147,7 @@ fn an_acknowledgement_gets_a_record_only_if_no_message_takes_it_along() {
     let handle = open_protected(&node, 1).remove(0);
     for number in 1..=10 {
         receive(&node, number, None, "text", &Results::new());
-        node.host.reply("rpc", rpc_reply(Verdict::Done));
+        node.host.pass_ms(0);
         node.host.confirm_all();
         handle.with(|session, out| session.on_acknowledged(node.host.now(), number, out));
         assert!(!is_told_within(&node, 2000));
@@ -164,9 +163,7 @@ fn an_acknowledgement_is_told_at_once_if_it_frees_much_or_the_standby_may_be_old
         node.host.commit(&Command::Raise { version });
         let handle = open_protected(&node, 1).remove(0);
         (1..=count).for_each(|number| receive(&node, number, None, "text", &Results::new()));
-        if version == VERSION_5 {
-            node.host.reply("rpc", rpc_reply(Verdict::Done));
-        }
+        node.host.pass_ms(0);
         node.host.confirm_all();
         handle.with(|session, out| session.on_acknowledged(node.host.now(), count, out));
         assert!(is_told_within(&node, 0));
