@@ -43,12 +43,7 @@ use crate::gaps::marks::{GapMark, GapMarkChange, GapMarks};
 pub use super::shard::{Context, Entry, StoredEntry};
 use super::topic_set::TopicSet;
 
-/// The protocol version that follows release 0.3. Use its features only while [`Directory::version`] is at least this.
-pub const VERSION_3: u32 = 3;
-/// The same for release 0.4.
-pub const VERSION_4: u32 = 4;
-/// The same for release 0.5.
-pub const VERSION_5: u32 = 5;
+pub use crate::versions::{VERSION_3, VERSION_4, VERSION_5, VERSION_6};
 
 /// Enough shards that copying one causes no noticeable pause, and that an update copies few of them.
 pub(crate) const SHARDS: usize = 2048;

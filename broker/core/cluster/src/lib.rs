@@ -26,4 +26,5 @@ pub mod run_lifecycle;
 mod shard;
 mod topic_set;
 pub mod update_batcher;
+mod versions;
 pub mod zones;

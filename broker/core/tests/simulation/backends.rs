@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use posthorn_core::auth::scope::Scope;
-use posthorn_core::cluster::directory::VERSION_5;
+use posthorn_core::cluster::directory::VERSION_6;
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::outbox::Progress;
@@ -265,7 +265,7 @@ impl World {
         let living: BTreeSet<_> = self.living().map(|handle| handle.info.connection).collect();
         let next = self.calls.len();
         let is_upgraded =
-            self.processes().all(|own| own.state.lock().replica.version() >= VERSION_5);
+            self.processes().all(|own| own.state.lock().replica.version() >= VERSION_6);
         let call = &mut self.calls[id];
         call.succeeded_at = Some(self.now);
         call.followed_by = is_upgraded.then_some(next);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_core::cluster::directory::{Applied, Command, Directory, VERSION_5};
+use posthorn_core::cluster::directory::{Applied, Command, Directory, VERSION_6};
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::connection::{CloseCause, Verdict};
 use posthorn_core::delivery::SLICE;
@@ -271,7 +271,7 @@ impl World {
         self.deliver();
         self.govern();
         // The upgrade ends early.
-        if self.truth.version() < VERSION_5 && self.is_governed() && self.chance.one_in(50) {
+        if self.truth.version() < VERSION_6 && self.is_governed() && self.chance.one_in(50) {
             self.commit(Command::Raise { version: self.truth.version() + 1 });
         }
         self.operate();

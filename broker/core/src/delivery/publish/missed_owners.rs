@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use posthorn_cluster::directory::VERSION_5;
+use posthorn_cluster::directory::VERSION_6;
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::Topic;
 
@@ -38,7 +38,7 @@ pub(super) fn tell<H: Host>(
         owners.filter(|run| !reached.answered.contains(run) && peers.is_current(*run)).collect();
     if missed.is_empty()
         || !host.lease_status().is_held
-        || host.directory(|all| all.version() < VERSION_5)
+        || host.directory(|all| all.version() < VERSION_6)
     {
         return then(total);
     }

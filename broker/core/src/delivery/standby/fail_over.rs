@@ -89,7 +89,7 @@ impl<H: Host> FailOver<H> {
                 if is_done_everywhere {
                     // It may have taken a member over meanwhile.
                     this.clone().when_fully_replicated(silent, topic, move |_| {
-                        this.skip(publish, Box::new(then))
+                        this.skip(publish, Box::new(then));
                     });
                 }
             });

@@ -6,7 +6,7 @@
 //! * A node cannot tell that others have found it silent. So it applies a publish only while it has the publisher's promise
 //!   not to [skip](super::skips) it. It renews a promise in use before its end, so a busy publisher never waits.
 //! * Without a promise, the broadcasts of a lane wait in order. To their sender, that is the same as a slow network.
-//! * A publish is dropped only if its publisher says so. If that run has ended, cannot be reached or has an earlier release,
+//! * A publish is dropped only if its publisher says so. If that run has ended or cannot be reached, and before protocol version 6,
 //!   the publish is applied.
 //! * A publish skips only a node whose connections have standbys. So the gate is inactive at a node that does not use copies.
 
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use posthorn_cluster::directory::VERSION_5;
+use posthorn_cluster::directory::VERSION_6;
 use posthorn_cluster::liveness::BootTime;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::publication::PublicationId;
@@ -203,7 +203,7 @@ impl<H: Host> PublishGate<H> {
         }
         let now = self.host.boot_time();
         if !promise.is_asked && !promise.holds_at(now + promise.duration() / 2) {
-            if !self.host.directory(|all| all.version() >= VERSION_5 && !all.is_over(run)) {
+            if !self.host.directory(|all| all.version() >= VERSION_6 && !all.is_over(run)) {
                 return Some(Passage::Apply);
             }
             self.ask(now, run, promise);
@@ -311,7 +311,7 @@ mod tests {
     /// It has this many members, and uses copies.
     fn gated_node(members: u8) -> Arc<Delivery<TestHost>> {
         let node = node(&[HERE, OTHER]);
-        node.host.commit(&Command::Raise { version: VERSION_5 });
+        node.host.commit(&Command::Raise { version: VERSION_6 });
         (0..members).for_each(|id| drop(open(&node, id, "room")));
         node.gate.on_copy();
         node

@@ -1,0 +1,10 @@
+//! Protocol versions. Use the features of one only while the directory's version is at least that.
+
+/// The protocol version that follows release 0.3.
+pub const VERSION_3: u32 = 3;
+/// The protocol version that follows release 0.4.
+pub const VERSION_4: u32 = 4;
+/// The protocol version that follows release 0.5.
+pub const VERSION_5: u32 = 5;
+/// The protocol version that follows release 0.6.
+pub const VERSION_6: u32 = 6;
