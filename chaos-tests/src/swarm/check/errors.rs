@@ -86,6 +86,7 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
         _ if call.has(Feature::WaitFor) && (is_away || is_ending) => true,
         // A repetition gets the answer of the first post.
         _ if call.has(Feature::WaitFor) => may_be_unavailable(facts, call.name, at),
+        "OUTCOME_UNKNOWN" | "504" if is_ending && facts.plan.has(Feature::Copies) => true,
         _ if call.client.is_some() && is_ending => true,
         _ => may_be_unavailable(facts, began, at),
     }
