@@ -2,9 +2,6 @@
 //!
 //! A publish can reach an owner before a join, and its standby after it. Unless the owner says so, the standby would deliver it at
 //! a takeover, behind later ones.
-//!
-//! A run numbers the publishes of all topics in one sequence. So any number that has arrived before a join covers only publishes
-//! that the member is not owed, and topics can share an entry.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,36 +11,71 @@ use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::TopicId;
 use posthorn_types::sync::Mutex;
 
-const BUCKETS: u64 = 4096;
+/// With more topics in a generation, the older generation is forgotten early.
+const TOPICS_MAX: usize = 4096;
 /// Longer than a publish waits for a standby.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub(crate) struct RecentPublishes(Mutex<BTreeMap<u64, Bucket>>);
+pub(crate) struct RecentPublishes(Mutex<Generations>);
 
-/// The highest number of each publisher, and when its last publish arrived.
-type Bucket = BTreeMap<NodeRun, (u64, Instant)>;
+#[derive(Default)]
+struct Generations {
+    newer: Numbers,
+    older: Numbers,
+    /// When `newer` began.
+    since: Option<Instant>,
+}
+
+/// The highest number of each publisher of each topic.
+type Numbers = BTreeMap<TopicId, BTreeMap<NodeRun, u64>>;
 
 impl RecentPublishes {
     pub(crate) fn insert(&self, now: Instant, id: PublicationId) {
-        let mut buckets = self.0.lock();
-        let bucket = buckets.entry(id.topic.0 % BUCKETS).or_default();
-        let last = bucket.entry(id.publisher).or_insert((0, now));
-        *last = (last.0.max(id.number), now);
+        let mut all = self.0.lock();
+        if all.newer.len() >= TOPICS_MAX {
+            all.rotate(now);
+        }
+        let last = all.newer.entry(id.topic).or_default().entry(id.publisher).or_default();
+        *last = id.number.max(*last);
     }
 
     pub(super) fn of(&self, topic: TopicId) -> Vec<PublicationId> {
-        let buckets = self.0.lock();
-        let bucket = buckets.get(&(topic.0 % BUCKETS)).into_iter().flatten();
-        bucket
-            .map(|(&publisher, &(number, _))| PublicationId { publisher, topic, number, key: None })
-            .collect()
+        let all = self.0.lock();
+        let mut numbers = all.older.get(&topic).cloned().unwrap_or_default();
+        numbers.extend(all.newer.get(&topic).into_iter().flatten());
+        let id = |(publisher, number)| PublicationId { publisher, topic, number, key: None };
+        numbers.into_iter().map(id).collect()
     }
 
     pub(super) fn expire(&self, now: Instant) {
-        self.0.lock().retain(|_, bucket| {
-            bucket.retain(|_, (_, at)| now < *at + AGE_MAX);
-            !bucket.is_empty()
-        });
+        let mut all = self.0.lock();
+        if all.since.is_none_or(|since| now >= since + AGE_MAX) {
+            all.rotate(now);
+        }
+    }
+}
+
+impl Generations {
+    fn rotate(&mut self, now: Instant) {
+        self.older = std::mem::take(&mut self.newer);
+        self.since = Some(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::delivery::tests::OTHER;
+
+    #[test]
+    fn a_join_passes_over_only_recent_publishes_of_its_own_topic() {
+        let recent = RecentPublishes::default();
+        for number in 0..10_000 {
+            let id = PublicationId { publisher: OTHER, topic: TopicId(number), number, key: None };
+            recent.insert(Instant::now(), id);
+        }
+        let counts = [0, 5000, 9999, 10_000].map(|topic| recent.of(TopicId(topic)).len());
+        assert_eq!(counts, [0, 1, 1, 0]);
     }
 }

@@ -288,10 +288,11 @@ impl Promise {
                 self.skipped.extend(reply.skipped.into_iter().map(|number| (number, now)));
                 self.known = reply.last;
                 self.ends_at = Some(asked_at + duration);
-                // It grows in steps, because a long wait may have been a pause of this node.
-                self.wanted = (waited * ROUND_TRIPS).min(duration * 2);
+                // The first long wait may have been a pause of this node.
+                let limit = if duration == PROMISE_MIN { duration * 2 } else { PROMISE_MAX };
+                self.wanted = (waited * ROUND_TRIPS).min(limit);
             }
-            // The run has ended, or has an earlier release.
+            // The run has ended.
             Ok(_) => self.ends_at = Some(now + AGE_MAX),
             // Members must not wait forever for a run that nobody evicts.
             Err(_) if duration == PROMISE_MAX => self.ends_at = Some(now + PROMISE_MAX),
