@@ -2,6 +2,7 @@
 
 use posthorn_api_gateway::event::fields::Fields;
 use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_engine::gateway::Gateway;
 use posthorn_routing::stages::Stage;
 use posthorn_session::encodings::envelope::Envelope;
 use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
@@ -20,6 +21,7 @@ const NO_ECHO: &str = "noEcho";
 
 /// The error says which part is wrong.
 pub(super) fn connect_options_of(
+    gateway: &Gateway,
     head: &Head,
     stage: &Stage,
     info: &ConnectionInfo,
@@ -40,7 +42,10 @@ pub(super) fn connect_options_of(
         }
     }
     // Elsewhere, these parameters belong to the application.
-    if stage.topics.is_empty() && !stage.accepts_sse_clients {
+    if stage.topics.is_empty()
+        && !stage.accepts_sse_clients
+        && !gateway.topics.has_foreign_history(&info.endpoint.api_id, &info.endpoint.stage)
+    {
         return Ok(ConnectOptions::default());
     }
     warn_if_misspelled("history_after");

@@ -306,8 +306,8 @@ async fn admit(
     let info = describe(edge.gateway.cells.own(), head, &admitted.stage, client);
     let info =
         info.ok_or_else(|| (Refused::NotReady, Reply::message(503, "Service Unavailable")))?;
-    let options =
-        connect_options_of(head, &admitted.stage, &info, hub.is_some()).map_err(|rule| {
+    let options = connect_options_of(&edge.gateway, head, &admitted.stage, &info, hub.is_some())
+        .map_err(|rule| {
             let rejection =
                 Rejection { request: request(None), refusal: Refusal::bad_parameter(rule) };
             request_record::rejection(&admitted.stage, &info, &rejection);

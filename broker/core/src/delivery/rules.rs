@@ -93,6 +93,13 @@ impl<H: Host> HistoryRules<H> {
         self.foreign.read().iter().find(|one| one.selector.matches(topic)).map(|one| one.rule)
     }
 
+    /// Whether another node defines a history of this stage that this node lacks.
+    pub fn has_foreign_in(&self, api: &str, stage: &str) -> bool {
+        let is_in = |topics: &Topic| *topics.api == *api && *topics.stage == *stage;
+        self.has_foreign.load(Ordering::Acquire)
+            && self.foreign.read().iter().any(|one| is_in(&one.selector.topics))
+    }
+
     /// False for a topic that keeps values.
     pub(crate) fn keeps_messages(&self, topic: &Topic) -> bool {
         self.of(topic).is_some_and(|rule| !rule.retention.keeps_values())

@@ -105,6 +105,11 @@ impl Topics {
         self.delivery.rules.of(topic).is_some()
     }
 
+    /// Whether a stage has a history that only other nodes define, as during a rollout.
+    pub fn has_foreign_history(&self, api: &str, stage: &str) -> bool {
+        self.delivery.rules.has_foreign_in(api, stage)
+    }
+
     /// Lets the other nodes know which topics have a history by this node's definitions.
     pub(super) fn share_rules(&self) {
         let stages = self.stages.load_full();

@@ -103,6 +103,19 @@ async fn a_history_that_only_some_nodes_define_has_every_message() {
 }
 
 #[tokio::test]
+async fn a_position_holds_at_a_node_whose_stage_has_no_history_yet() {
+    let stage = Stage::start_steady(3).await;
+    let config = stage.cluster.config(1);
+    let (before, _) = config.split_once("clients: [plain, hub, sse]").unwrap();
+    stage.cluster.write_config(1, &format!("{before}clients: [plain]\n"));
+    stage.cluster.await_metric(1, "posthorn_history_rules_foreign", 3.0).await;
+    let first = stage.count("room-1", 1..3).await.remove(0);
+    let mut client = stage.client(1, &format!("groups=room-1&history_after={first}")).await;
+    stage.count("room-1", 3..4).await;
+    expect(&mut client, 2..4).await;
+}
+
+#[tokio::test]
 async fn a_history_that_was_dropped_is_gone_at_once_and_owes_later_members_nothing() {
     let mut stage = Stage::start(3).await;
     stage.count("room-1", 0..3).await;
