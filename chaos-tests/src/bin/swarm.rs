@@ -53,6 +53,14 @@ fn main() -> ExitCode {
     if let Some(path) = &options.check {
         return check_again(path);
     }
+    if let Some(feature) = options.choices.contradiction() {
+        eprintln!("swarm: --with asks for {feature:?}, which the other options exclude");
+        return ExitCode::from(2);
+    }
+    if options.seeds.as_ref().is_some_and(Range::is_empty) || options.minutes == Some(0) {
+        eprintln!("swarm: nothing would run: the range of seeds is empty, or --minutes is 0");
+        return ExitCode::from(2);
+    }
     build::broker();
     if !options.choices.without.contains(&Feature::LastRelease) {
         releases::LAST.launch();

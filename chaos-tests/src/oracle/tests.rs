@@ -203,7 +203,7 @@ fn a_history_can_be_saved_and_loaded() {
     let folder = tempfile::tempdir().expect("a folder");
     let (path, records) = (folder.path().join("history"), records(&sound()));
     crate::history::save(&records, &path).expect("the history can be saved");
-    assert_eq!(crate::history::load(&path).expect("the history can be loaded"), records);
+    assert_eq!(crate::history::load::<Record>(&path).expect("the history can be loaded"), records);
 }
 
 /// One connection, three posts, and the end of the connection.

@@ -135,6 +135,16 @@ pub struct Choices {
     pub known_bugs: bool,
 }
 
+impl Choices {
+    /// A feature that is asked for, but cannot be selected.
+    pub fn contradiction(&self) -> Option<Feature> {
+        self.with.iter().copied().find(|one| {
+            self.without.iter().any(|other| other == one || one.needs() == Some(*other))
+                || self.with.iter().any(|other| !one.fits(*other))
+        })
+    }
+}
+
 impl Feature {
     pub fn is_fault(self) -> bool {
         self >= Kill
@@ -264,6 +274,7 @@ impl Plan {
 fn select(chance: &mut Chance, choices: &Choices) -> BTreeSet<Feature> {
     let mut features: BTreeSet<_> = Feature::value_variants().iter().copied().collect();
     features.retain(|one| chance.below(100) < one.percent() || choices.with.contains(one));
+    features.extend(choices.with.iter().filter_map(|one| one.needs()));
     features.retain(|one| !choices.without.contains(one));
     let drawn = features.clone();
     features.retain(|one| one.needs().is_none_or(|needed| drawn.contains(&needed)));

@@ -9,6 +9,8 @@ use crate::swarm::plan::Plan;
 /// No node is evicted, and no cell is absent, after a shorter silence. The limit is five seconds,
 /// but it counts from the last sign of life until the next.
 const LONG_SILENCE: Time = 3 * SECOND;
+/// Nodes give up the copies at a peer that has been silent for half a second.
+const SUSPECTED_AFTER: Time = SECOND * 2 / 5;
 /// The time in which nodes replace the copies that a stall of the machine has cost.
 const AFTER_STALL: Time = 8 * SECOND;
 
@@ -104,7 +106,7 @@ impl<'a> Causes<'a> {
             Some(node) => other.name != fault.name && peers.contains(&node),
             // A shutdown waits for slow peers.
             None if fault.effect == Some(Effect::Restart(node)) => false,
-            None => other.effect.is_none(),
+            None => other.effect.is_none() && other.ended - other.began >= SUSPECTED_AFTER,
         };
         peers.len() == 1 || self.around(fault.began, fault.recovered).any(is_second)
     }

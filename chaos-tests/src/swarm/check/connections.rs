@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use super::Findings;
 use super::facts::{CallFacts, Connection, Facts};
 use super::histories::{is_cut_short, may_lose_history};
-use crate::swarm::config::SMALL_QUEUE;
 use crate::swarm::history::{Effect, NEVER, Operation, Outcome, SECOND, Seen, Target, Time};
 use crate::swarm::plan::{Feature, HISTORY_GROUPS};
 use crate::swarm::workload::{BLOCK_S, CLOSE_CODE, UNWELCOME};
@@ -208,9 +207,11 @@ fn may_fail(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool
     })
 }
 
-/// Whether enough may have been sent since the client's last acknowledgement to fill a small queue.
+/// Whether a small queue may have been full. `$disconnect` must name that reason, once it comes.
 fn may_overflow(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
-    let heard = connection.messages.range(..at).rev().nth(SMALL_QUEUE);
-    let since = heard.map_or(0, |(sent, _)| *sent);
-    facts.plan.has(Feature::SmallQueues) && facts.calls.range(since..at).count() >= SMALL_QUEUE
+    let mut events = connection.invocations.iter().map(|(_, event)| event);
+    let disconnect = events.find(|event| event.route == "$disconnect");
+    facts.plan.has(Feature::SmallQueues)
+        && connection.message_sent_after(at).is_none()
+        && disconnect.is_none_or(|event| event.reason.contains("unacknowledged"))
 }

@@ -32,7 +32,10 @@ pub(super) fn recipients(facts: &Facts<'_>, findings: &mut Findings) {
                 "the message has left its cell"
             } else if !membership.is_possible(&call.target, name, at) {
                 "the connection was no member"
-            } else if is_fenced && !membership.is_possible(&call.target, name, call.over()) {
+            } else if is_fenced
+                && !may_stray(facts, call, connection, at)
+                && !membership.is_possible(&call.target, name, call.over())
+            {
                 "a late attempt has reached a newer member"
             } else {
                 continue;
@@ -66,7 +69,10 @@ pub(super) fn order(facts: &Facts<'_>, findings: &mut Findings) {
             for (at, call) in sequence {
                 let own = (call.name, at);
                 let evidence = |(other, its)| [connection.name, call.name, other, its, at];
-                if is_accepted(facts, call, connection) && call.ended < newest.0 {
+                if is_accepted(facts, call, connection)
+                    && call.ended < newest.0
+                    && !may_stray(facts, call, connection, at)
+                {
                     findings.add("a later call has overtaken this message", &evidence(newest));
                 }
                 newest = newest.max(own);
@@ -164,6 +170,22 @@ fn sequences<'a>(facts: &'a Facts<'a>, connection: &Connection<'a>) -> Vec<Seque
 fn is_accepted(facts: &Facts<'_>, call: &CallFacts<'_>, connection: &Connection<'_>) -> bool {
     let is_known = call.reply.unknown_nodes == 0 || facts.plan.has_history(&call.target);
     call.has_succeeded() && is_known && !call.may_skip(connection, &facts.causes)
+}
+
+/// Whether a publish from before a join may reach the new member late. With two copies, its node
+/// must ask the publishing node about that, which needs both to work and protocol version 6.
+fn may_stray(
+    facts: &Facts<'_>,
+    call: &CallFacts<'_>,
+    connection: &Connection<'_>,
+    at: Time,
+) -> bool {
+    let cannot_ask = facts.plan.has(Feature::LastRelease)
+        || facts.causes.may_lose_copies(connection.cell, call.name, at);
+    cannot_ask
+        && facts.plan.has(Feature::Copies)
+        && !facts.plan.has_history(&call.target)
+        && !connection.membership.is_certain(&call.target, call.name, call.ended)
 }
 
 /// A reliable client is closed instead.

@@ -23,6 +23,8 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(20);
 const RESUME_MAX: Duration = Duration::from_secs(4);
 const CLOSE_MAX: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// A final close waits this long for a client that is away.
+const LONG_ABSENCE: Duration = Duration::from_secs(2);
 const PING_AFTER: Duration = Duration::from_millis(300);
 
 pub(super) struct Client {
@@ -160,6 +162,9 @@ impl Client {
 
     async fn resume(&mut self, session: &mut Session) -> Socket {
         let path = session.resume_path.clone().expect("only a client with a token resumes");
+        if self.shared.plan.has(Reconnects) && self.chance.below(3) == 0 {
+            sleep(self.chance.around(LONG_ABSENCE)).await;
+        }
         let mut turn = self.chance.below(60) as usize;
         loop {
             sleep(self.chance.around(RETRY_PAUSE)).await;
