@@ -117,7 +117,8 @@ pub struct Plan {
     pub cells: Vec<usize>,
     pub clients: usize,
     pub callers: usize,
-    /// The mean pause between two calls of a backend. Clients pause five times as long.
+    /// The mean pause between two calls of a backend. More than twelve backends share the rate of
+    /// twelve. Clients pause five times as long.
     pub pause: Duration,
 }
 
@@ -214,8 +215,9 @@ impl Plan {
             plan.cells.extend(vec![cell; *nodes]);
         }
         plan.clients = chance.pick(&[6, 12, 12, 18]);
-        plan.callers = 6;
         plan.pause = Duration::from_millis(chance.pick(&[60, 120, 200]));
+        // Few backends soon all wait for a failed node. Many go on making new calls.
+        plan.callers = chance.pick(&[6, 60, 60]);
         plan
     }
 

@@ -35,10 +35,11 @@ impl Application {
 
     pub(super) async fn run(mut self) {
         let shared = self.shared.clone();
+        let pause = shared.plan.pause * shared.plan.callers.div_ceil(12) as u32;
         let mut client = None;
         loop {
             let calls = 1 + self.chance.below(5) as u32;
-            let pause = sleep(self.chance.around(shared.plan.pause * calls));
+            let pause = sleep(self.chance.around(pause * calls));
             if shared.rest.run_until_cancelled(pause).await.is_none() {
                 return;
             }
