@@ -171,6 +171,8 @@ impl Task {
         let mut first_socket = Some(socket);
         loop {
             tokio::select! {
+                // A client that was sent away must not first notice a closed socket, and reconnect.
+                biased;
                 _ = may_return.changed() => (),
                 () = self.stay(first_socket.take()) => return,
             }
