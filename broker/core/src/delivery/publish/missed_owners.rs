@@ -3,7 +3,7 @@
 //! The standby would deliver it at a takeover, behind later ones. So the owner passes over it before the publish succeeds.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::Instant;
 
 use posthorn_cluster::directory::VERSION_6;
 use posthorn_types::message::publication::PublicationId;
@@ -12,18 +12,16 @@ use posthorn_types::message::topic::Topic;
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
-use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::Total;
 use crate::delivery::peers::rpc::{MissedPublish, Reply, Rpc, Verdict, pack, unpack};
+use crate::delivery::publish::Publisher;
 use crate::delivery::standby::gate::PublishGate;
 use crate::delivery::tally::Tally;
 
-const TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Passes the total on once the owners have replied, or are silent.
+/// Passes the total on once the owners have replied, or are silent. One that is too slow for the deadline counts as unknown.
 pub(super) fn tell<H: Host>(
-    host: &H,
-    peers: &Peers<H>,
+    Publisher { host, peers, .. }: &Publisher<H>,
+    deadline: Instant,
     topic: &Topic,
     id: PublicationId,
     total: Total,
@@ -45,10 +43,17 @@ pub(super) fn tell<H: Host>(
     let told = Tally::new(total, then);
     let publish =
         MissedPublish { topic: topic.into(), publisher: pack(id.publisher), number: id.number };
+    let timeout = deadline.saturating_duration_since(host.now());
     for owner in missed {
         let told = told.split();
         let rpc = Rpc::Missed(publish.clone());
-        peers.call_unless_silent(owner, id.topic.0, rpc, TIMEOUT, |_| told.finish());
+        let all = peers.clone();
+        peers.call_unless_silent(owner, id.topic.0, rpc, timeout, move |reply| {
+            let is_late = reply.is_err() && all.is_current(owner) && !all.is_silent(owner);
+            told.add(|total| {
+                total.iter_mut().for_each(|reached| reached.nodes_unknown += u32::from(is_late));
+            });
+        });
     }
     told.finish();
 }
@@ -74,4 +79,30 @@ pub(crate) fn on_told<H: Host>(
             local.paced.fold(members, (), pass_over, |()| then(Verdict::Done.into()));
         });
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_cluster::directory::Command;
+    use posthorn_types::message::outcome::Reached;
+
+    use super::*;
+    use crate::delivery::peers::request::Lost;
+    use crate::delivery::tests::*;
+
+    #[test]
+    fn an_owner_that_is_slow_but_not_silent_counts_as_unknown() {
+        for (reply, unknown) in [(rpc_reply(Verdict::Done), 0), (Err(Lost::Unknown), 1)] {
+            let node = node(&[HERE, OTHER]);
+            node.host.commit(&Command::Raise { version: VERSION_6 });
+            let topic = group("room");
+            let id = PublicationId { publisher: HERE, topic: topic.id(), number: 1, key: None };
+            let total = Ok(Reached { copies: vec![(OTHER, 1)], ..Reached::default() });
+            let results = Results::new();
+            let then = results.map(|total: Total| total.unwrap().nodes_unknown);
+            tell(&node.publisher, node.host.deadline(), &topic, id, total, then);
+            node.host.reply("rpc", reply);
+            assert_eq!(results.take(), [unknown]);
+        }
+    }
 }

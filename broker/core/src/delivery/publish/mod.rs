@@ -279,7 +279,7 @@ impl<H: Host> Publisher<H> {
         self.broadcast_into(request, deadline, client_of, |id| {
             Tally::new(Ok(Reached::default()), move |total| {
                 let Some((topic, id)) = topic.zip(id) else { return then(total) };
-                missed_owners::tell(&*this.host, &this.peers, &topic, id, total, then);
+                missed_owners::tell(&this, deadline, &topic, id, total, then);
             })
         });
     }
