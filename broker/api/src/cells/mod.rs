@@ -15,6 +15,7 @@ use posthorn_auth::principal::Verb;
 use posthorn_base::batch::{self, take_turns};
 use posthorn_cluster::cell_link::{CALLS_MAX, SILENCE_MAX};
 use posthorn_config::node::ApiSettings;
+use posthorn_engine::cells::reader::Reader;
 use posthorn_engine::cells::wire;
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::cluster::v1::cell_call::Action;
@@ -64,9 +65,13 @@ struct Incoming {
 
 enum Reply {
     Answer(CellAnswer),
+    /// Bytes arrive, so the link is at worst slow.
+    Reading,
     Pong,
     Leaving,
-    Stopped { first_unread: u64 },
+    Stopped {
+        first_unread: u64,
+    },
 }
 
 type Answers = BoxStream<'static, Result<CellAnswers, Status>>;
@@ -116,7 +121,7 @@ impl CellLinks {
                 is_leaving: false,
                 first_unread: 0,
             };
-            batch::spawn(incoming.run(requests));
+            batch::spawn(incoming.run(Reader::new(requests)));
         }
         let hello = CellAnswers { hello: Some(own), ..CellAnswers::default() };
         Ok(Response::new(stream::iter([Ok(hello)]).chain(in_batches(replied, accepted_at)).boxed()))
@@ -128,7 +133,9 @@ impl CellLinks {
 }
 
 impl Incoming {
-    async fn run(mut self, mut requests: Streaming<CellCalls>) {
+    async fn run(mut self, mut requests: Reader<CellCalls>) {
+        let replies = self.replies.clone();
+        let on_bytes = |_| drop(replies.try_send(Reply::Reading));
         let draining = self.gateway.draining().clone();
         let mut begun = std::pin::pin!(draining.begun());
         let mut leaving = std::pin::pin!(draining.leaving());
@@ -140,7 +147,7 @@ impl Incoming {
                     self.ask_to_move().await;
                     continue;
                 }
-                message = timeout(UNHEARD_MAX, requests.message()) => message,
+                message = timeout(UNHEARD_MAX, requests.message(on_bytes)) => message,
             };
             let Ok(Ok(Some(message))) = message else { break };
             if self.on_message(message).await.is_none() {
@@ -150,7 +157,7 @@ impl Incoming {
         }
         self.reply(Reply::Stopped { first_unread: self.first_unread }).await;
         // A socket that is closed with unread bytes may lose the last answers.
-        let rest = async { while let Ok(Some(_)) = requests.message().await {} };
+        let rest = async { while let Ok(Some(_)) = requests.message(on_bytes).await {} };
         let _ = timeout(LINGER_MAX, rest).await;
     }
 
@@ -210,6 +217,7 @@ fn in_batches(mut replied: mpsc::Receiver<Reply>, accepted_at: Instant) -> Answe
                     bytes += prost::Message::encoded_len(&answer);
                     batch.answers.push(answer);
                 }
+                Reply::Reading => (),
                 Reply::Pong => batch.pong = true,
                 Reply::Leaving => batch.is_leaving = true,
                 Reply::Stopped { first_unread } => batch.first_unread = Some(first_unread),

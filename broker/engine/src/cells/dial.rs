@@ -12,7 +12,6 @@ use hyper::Uri;
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper_util::rt::TokioIo;
 use posthorn_base::batch::OnCurrent;
-use posthorn_base::ids;
 use posthorn_config::cell::CellUrl;
 use posthorn_consensus::Consensus;
 use posthorn_proto::cluster::v1::cell_service_client::CellServiceClient;
@@ -64,6 +63,11 @@ pub(super) struct Broken {
     pub(super) error: String,
 }
 
+struct Connector {
+    dialer: Dialer,
+    turn: usize,
+}
+
 type Socket = TokioIo<Either<TcpStream, TlsStream<TcpStream>>>;
 
 impl Introduction {
@@ -81,12 +85,13 @@ impl Introduction {
 }
 
 impl Dialer {
-    /// `calls` must yield nothing before this has succeeded.
+    /// `calls` must yield nothing before this has succeeded. The next `turn` begins with the next of the cell's addresses.
     pub(super) async fn open(
         &self,
+        turn: usize,
         calls: impl Stream<Item = CellCalls> + Send + 'static,
     ) -> Result<Opened, Broken> {
-        let opened = tokio::time::timeout(DIAL_TIMEOUT, self.introduce(calls)).await;
+        let opened = tokio::time::timeout(DIAL_TIMEOUT, self.introduce(turn, calls)).await;
         let opened = opened.map_err(|_| Broken::no_link("no answer within 3 s"))??;
         let CellHello { cell, version_min, version_max, .. } = opened.hello;
         if cell != self.cell.number() {
@@ -106,6 +111,7 @@ impl Dialer {
 
     async fn introduce(
         &self,
+        turn: usize,
         calls: impl Stream<Item = CellCalls> + Send + 'static,
     ) -> Result<Opened, Broken> {
         // The connector does the TLS, so the channel must take it for plain text.
@@ -116,7 +122,8 @@ impl Dialer {
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_while_idle(true)
             .executor(OnCurrent);
-        let channel = endpoint.connect_with_connector(self.clone()).await;
+        let channel =
+            endpoint.connect_with_connector(Connector { dialer: self.clone(), turn }).await;
         let channel = channel.map_err(|error| Broken::no_link(&root_cause(&error)))?;
         let hello = CellCalls { hello: Some(self.introduction.hello()), ..CellCalls::default() };
         let mut request = Request::new(stream::iter([hello]).chain(calls));
@@ -130,11 +137,11 @@ impl Dialer {
         Ok(Opened { hello, answers })
     }
 
-    /// Begins with a random address, so that the links spread over the nodes, and avoid one that is silent.
-    async fn connect(self) -> io::Result<Socket> {
+    async fn connect(self, turn: usize) -> io::Result<Socket> {
         let mut addresses =
             Vec::from_iter(tokio::net::lookup_host((self.url.host(), self.url.port())).await?);
-        let first = usize::from(u16::from_le_bytes(ids::random())) % addresses.len().max(1);
+        addresses.sort_unstable();
+        let first = turn % addresses.len().max(1);
         addresses.rotate_left(first);
         let socket = TcpStream::connect(&*addresses).await?;
         socket.set_nodelay(true)?;
@@ -149,7 +156,7 @@ impl Dialer {
     }
 }
 
-impl Service<Uri> for Dialer {
+impl Service<Uri> for Connector {
     type Response = Socket;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Socket>>;
@@ -159,7 +166,7 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        Box::pin(self.clone().connect())
+        Box::pin(self.dialer.clone().connect(self.turn))
     }
 }
 
@@ -174,7 +181,19 @@ impl From<Status> for Broken {
         let fault = match status.code() {
             Code::Unauthenticated | Code::PermissionDenied => CellFault::Credentials,
             Code::Unimplemented | Code::FailedPrecondition => CellFault::WrongAddress,
-            _ => CellFault::NoLink,
+            Code::Ok
+            | Code::Cancelled
+            | Code::Unknown
+            | Code::InvalidArgument
+            | Code::DeadlineExceeded
+            | Code::NotFound
+            | Code::AlreadyExists
+            | Code::ResourceExhausted
+            | Code::Aborted
+            | Code::OutOfRange
+            | Code::Internal
+            | Code::Unavailable
+            | Code::DataLoss => CellFault::NoLink,
         };
         let error = match status.source() {
             Some(source) => format!("the connection failed: {}", root_cause(source)),

@@ -10,7 +10,8 @@ use futures_util::{Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
 use posthorn_base::batch::{Batches, take_turns};
 use posthorn_base::clock::epoch_ms;
-use posthorn_cluster::cell_link::{self, Action, Call, Lost, State, StreamId};
+use posthorn_base::ids;
+use posthorn_cluster::cell_link::{self, Action, Answered, Call, Lost, Room, State, StreamId};
 use posthorn_proto::cluster::v1::{CellAnswers, CellCalls, CellHello};
 use posthorn_proto::v1::{CellLink, CellLinkState};
 use posthorn_types::ids::CellId;
@@ -20,8 +21,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 
 use crate::cells::dial::{Broken, Dialer, Opened};
+use crate::cells::reader::Reader;
 use crate::cells::report::{Reporter, Waiter};
-use crate::cells::wire::{CALL_BYTES_MAX, Encoder, Request};
+use crate::cells::wire::{self, CALL_BYTES_MAX, Encoder, Request};
 
 /// A call ends this long before its deadline, so that its caller still learns that it was not sent.
 const MARGIN_MAX: Duration = Duration::from_millis(50);
@@ -33,6 +35,8 @@ const SILENT: &str = "it does not answer";
 pub(super) struct Link {
     cell: CellId,
     role: Role,
+    /// Random, so that the links spread over the cell's addresses.
+    first_turn: usize,
     shared: Mutex<Shared>,
     /// Notified if the timer must look earlier than it has planned.
     timer: Notify,
@@ -52,6 +56,8 @@ pub(super) struct Outgoing {
     pub(super) order_key: u64,
     pub(super) request: Request,
     pub(super) deadline: Instant,
+    /// If its stream fails, the next one takes it again.
+    pub(super) is_repeatable: bool,
     pub(super) waiter: Waiter,
 }
 
@@ -89,6 +95,7 @@ impl Link {
         let link = Arc::new(Link {
             cell: dialer.cell,
             role,
+            first_turn: u16::from_le_bytes(ids::random()).into(),
             shared: Mutex::new(Shared {
                 machine: cell_link::Link::new(now),
                 dialer: Arc::new(dialer),
@@ -127,16 +134,24 @@ impl Link {
     }
 
     pub(super) fn submit(self: &Arc<Link>, outgoing: Outgoing) {
-        let Outgoing { order_key, request, deadline, waiter } = outgoing;
+        let Outgoing { order_key, request, deadline, is_repeatable, waiter } = outgoing;
         let bytes = request.action.encoded_len();
         if bytes > CALL_BYTES_MAX {
             return self.fail(waiter, Lost::Unreachable(CellFault::TooLarge));
         }
         let request = Arc::new(request);
-        let deadline =
-            deadline - MARGIN_MAX.min(deadline.saturating_duration_since(Instant::now()) / 4);
-        let call = Call { order_key, bytes, deadline, request, responder: waiter };
-        self.with(|shared| shared.machine.submit(call));
+        let now = Instant::now();
+        let deadline = deadline - MARGIN_MAX.min((deadline - now) / 4);
+        let call = Call { order_key, bytes, deadline, is_repeatable, request, responder: waiter };
+        self.with(|shared| shared.machine.submit(now, call));
+    }
+
+    pub(super) fn withdraw(self: &Arc<Link>) {
+        self.with(|shared| shared.machine.withdraw(Instant::now()));
+    }
+
+    pub(super) fn room(&self) -> Room {
+        self.shared.lock().machine.room()
     }
 
     pub(super) fn status(&self) -> CellLink {
@@ -300,14 +315,16 @@ impl Link {
         dialer: &Dialer,
         calls: impl Stream<Item = CellCalls> + Send + 'static,
     ) -> Result<(), Broken> {
-        let Opened { hello, mut answers } = dialer.open(calls).await?;
+        let Opened { hello, answers } = dialer.open(self.first_turn + id.0 as usize, calls).await?;
         self.with(|shared| {
             shared.machine.on_opened(Instant::now(), id);
             shared.health.peer = hello;
             shared.health.error.clear();
             self.report(shared);
         });
-        while let Some(message) = answers.message().await? {
+        let mut answers = Reader::new(answers);
+        let on_bytes = |now| self.with(|shared| shared.machine.on_heard(now, id, Duration::ZERO));
+        while let Some(message) = answers.message(on_bytes).await? {
             self.on_message(id, message);
             take_turns().await;
         }
@@ -315,7 +332,8 @@ impl Link {
     }
 
     fn on_message(self: &Arc<Link>, id: StreamId, message: CellAnswers) {
-        let CellAnswers { hello: _, answers, pong, is_leaving, first_unread, clock_us } = message;
+        let CellAnswers { hello: _, answers, pong, is_leaving, first_unread, clock_us, queued } =
+            message;
         let now = Instant::now();
         let waiters: Vec<_> = self.with(|shared| {
             shared.machine.on_heard(now, id, Duration::from_micros(clock_us));
@@ -331,11 +349,15 @@ impl Link {
                 machine.on_stopped(now, id, first_unread);
                 "its node has stopped reading the stream".clone_into(&mut health.error);
             }
-            answers.iter().map(|answer| machine.on_answer(id, answer.sequence)).collect()
+            queued.into_iter().for_each(|sequence| machine.on_queued(id, sequence));
+            answers.iter().map(|answer| machine.on_answer(now, id, answer.sequence)).collect()
         });
         for (waiter, answer) in waiters.into_iter().zip(answers) {
-            if let Some(waiter) = waiter {
-                self.reporter.finish(waiter, Ok(answer));
+            let Some(Answered { responder, is_repeated }) = waiter else { continue };
+            if is_repeated && wire::denies_effect(self.cell, &answer) {
+                self.fail(responder, Lost::Unknown);
+            } else {
+                self.reporter.finish(responder, Ok(answer));
             }
         }
     }

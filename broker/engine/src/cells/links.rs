@@ -39,6 +39,10 @@ impl Links {
         links.entry(api.clone()).or_insert_with(start).clone()
     }
 
+    pub(super) fn find(&self, api: &str) -> Option<Arc<Link>> {
+        self.of_apis.lock().links.get(api).cloned()
+    }
+
     pub(super) fn set_dialer(&self, dialer: &Dialer) {
         let mut of_apis = self.of_apis.lock();
         of_apis.dialer = Some(dialer.clone());

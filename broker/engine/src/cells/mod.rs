@@ -13,6 +13,7 @@ mod dial;
 pub mod fuzz;
 mod link;
 mod links;
+pub mod reader;
 mod remote;
 mod report;
 pub mod stage_wire;
@@ -24,6 +25,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use posthorn_cluster::cell_link::Room;
 use posthorn_config::cell::{CellSettings, OtherCell};
 use posthorn_consensus::Consensus;
 use posthorn_fabric::Fabric;
@@ -38,7 +40,7 @@ use posthorn_types::message::topic::Topic;
 
 pub use crate::cells::all::{AllCells, Need};
 use crate::cells::dial::{Dialer, Introduction};
-use crate::cells::link::Outgoing;
+use crate::cells::link::{Link, Outgoing};
 use crate::cells::links::Links;
 pub use crate::cells::remote::RemoteConnection;
 use crate::cells::report::{Reporter, Subject, Waiter};
@@ -148,6 +150,7 @@ impl Cells {
         let answer = later(|respond| {
             let call = Outgoing {
                 order_key: topic.id().0,
+                is_repeatable: matches!(action, Action::Read(_)),
                 request: Request { action, scope: scope_of(topic) },
                 deadline,
                 waiter: Waiter { subject: Subject::Stage, respond },
@@ -238,6 +241,23 @@ impl Cells {
     fn close_link_of_api(&self, cell: CellId, api: &str) {
         if let Some(Other::Linked(links)) = self.others.load().get(&cell) {
             links.close_api(api);
+        }
+    }
+
+    /// Of the API's fullest link.
+    fn room(&self, api: &str) -> Room {
+        let others = self.others.load();
+        let links = others.values().filter_map(|other| match other {
+            Other::Linked(links) => links.find(api),
+            Other::Retired => None,
+        });
+        links.map(|link| link.room()).min().unwrap_or(Room::Unlimited)
+    }
+
+    /// Gives up the calls on an API's link. Each ends once the cell can no longer read it, which may be before this returns.
+    fn withdraw(&self, cell: CellId, api: &str) {
+        if let Some(Other::Linked(links)) = self.others.load().get(&cell) {
+            links.find(api).iter().for_each(Link::withdraw);
         }
     }
 

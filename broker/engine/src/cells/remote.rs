@@ -1,4 +1,6 @@
 //! The calls for one connection of another cell. Each is queued at once, so calls keep their order, and ends by its deadline.
+//!
+//! The link repeats no post and no change. A second attempt might find the connection gone, although the first has reached it.
 
 use std::time::Instant;
 
@@ -45,14 +47,16 @@ impl RemoteConnection<'_> {
     ) {
         let connection = self.connection;
         let mut span = self.begin_span(&command);
+        let is_repeatable = matches!(command, Command::Get);
         let command = encode_request(None, &ConnectionRequest { connection, command }, &span);
-        self.submit(Action::Command(command), scope, deadline, move |answer| {
+        let call = self.call(Action::Command(command), scope, deadline, move |answer| {
             let owner = answer.as_ref().ok().and_then(|answer| decode_run(answer.owner).ok());
             let answered = answer.and_then(|own| answers::decode_answer(connection, own.reply));
             trace::end(&mut span, &answered);
             drop(span);
             respond(answered, owner);
         });
+        self.submit(Outgoing { is_repeatable, ..call });
     }
 
     /// Sends a request for the connection's stage, whose filter selects this connection or none.
@@ -71,15 +75,17 @@ impl RemoteConnection<'_> {
             filter: filter.map(|filter| filter.to_string()).unwrap_or_default(),
             wait_max_ms: wait_max.map_or(0, |time| time.as_millis() as u32),
         };
-        self.submit(Action::Filtered(filtered), scope_of(&topic), deadline, move |answer| {
-            let reached = match answer {
-                Err(DeliverError::Gone) => Ok(Reached::default()),
-                answer => answer.and_then(|answer| wire::decode_reached(connection, answer)),
-            };
-            trace::end(&mut span, &reached);
-            drop(span);
-            respond(reached);
-        });
+        let call =
+            self.call(Action::Filtered(filtered), scope_of(&topic), deadline, move |answer| {
+                let reached = match answer {
+                    Err(DeliverError::Gone) => Ok(Reached::default()),
+                    answer => answer.and_then(|answer| wire::decode_reached(connection, answer)),
+                };
+                trace::end(&mut span, &reached);
+                drop(span);
+                respond(reached);
+            });
+        self.submit(call);
     }
 
     /// Makes sure that no other attempt of a change has an effect in the connection's cell.
@@ -97,7 +103,13 @@ impl RemoteConnection<'_> {
     async fn finish(self, finished: FinishedAttempt, stage: Scope, deadline: Instant) -> Outcome {
         let connection_id = encode_id(Some(self.connection));
         let action = Action::Finished(FinishedAttempt { connection_id, ..finished });
-        match later(|then| self.submit(action, stage, deadline, then)).await {
+        let answer = later(|then| {
+            self.submit(Outgoing {
+                is_repeatable: true,
+                ..self.call(action, stage, deadline, then)
+            });
+        });
+        match answer.await {
             Some(Ok(answer)) => answers::decode_outcome(&answer.reply),
             Some(Err(DeliverError::Gone)) => Ok(()),
             // The call itself has had its effect, so no error may say that nothing was done.
@@ -115,20 +127,24 @@ impl RemoteConnection<'_> {
     }
 
     /// `respond` gets [`DeliverError::Gone`] only if the cell is retired.
-    fn submit(
+    fn call(
         self,
         action: Action,
         scope: Scope,
         deadline: Instant,
         respond: impl Then<Result<CellAnswer, DeliverError>>,
-    ) {
+    ) -> Outgoing {
         let subject = Subject::Connection(self.connection);
-        let call = Outgoing {
+        Outgoing {
             order_key: self.connection.hash64(),
             request: Request { action, scope },
             deadline,
+            is_repeatable: false,
             waiter: Waiter { subject, respond: Box::new(respond) },
-        };
+        }
+    }
+
+    fn submit(self, call: Outgoing) {
         self.cells.submit(self.cell, None, call);
     }
 }

@@ -17,7 +17,7 @@ use crate::delivery::wire::{answers, encode_run};
 
 /// The versions of `cell.proto` that this release supports.
 pub const VERSION_MIN: u32 = 1;
-pub const VERSION_MAX: u32 = 1;
+pub const VERSION_MAX: u32 = 2;
 /// By this name of HTTP/2 in the TLS handshake, the API listener recognizes a link, and gives it a larger window.
 pub const LINK_PROTOCOL: &str = "h2-posthorn-cell";
 /// The unread bytes of a link in each direction, and so the most that it carries in one round trip.
@@ -59,6 +59,7 @@ impl Encoder {
             hello: None,
             calls: calls.collect(),
             ping: batch.has_ping,
+            is_replaced: batch.is_replaced,
             sent_at_us: Some(batch.sent_at.as_micros() as u64),
         }
     }
@@ -141,6 +142,13 @@ pub(super) fn without_failure(
     })
 }
 
+/// Whether it says that nothing was done, for a reason that an earlier attempt may not have met.
+pub(super) fn denies_effect(cell: CellId, answer: &CellAnswer) -> bool {
+    let answer = without_failure(cell, answer.clone());
+    let outcome = answer.and_then(|answer| answers::decode_outcome(&answer.reply));
+    matches!(outcome, Err(DeliverError::Overloaded | DeliverError::Unavailable(_)))
+}
+
 pub fn encode_reached(reached: &Result<Reached, DeliverError>) -> CellAnswer {
     match *reached {
         Ok(Reached { accepted, rejected, closed, nodes_unknown, is_repeated, .. }) => {
@@ -207,7 +215,12 @@ mod tests {
         let encoded = scopes.map(|scope| {
             let request = Arc::new(Request { action: Action::Command("".into()), scope });
             let sent = Sent { sequence: 0, time_left: Duration::from_secs(1), request };
-            let batch = Batch { calls: vec![sent], has_ping: false, sent_at: Duration::ZERO };
+            let batch = Batch {
+                calls: vec![sent],
+                has_ping: false,
+                is_replaced: false,
+                sent_at: Duration::ZERO,
+            };
             let call = encoder.encode(batch).calls.remove(0);
             call.scope.map(|scope| scope.api.unwrap_or_default())
         });

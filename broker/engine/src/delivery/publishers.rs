@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::failures::FailureReason;
+use posthorn_cluster::cell_link;
 use posthorn_cluster::directory::Directory;
 use posthorn_consensus::Consensus;
 use posthorn_core::delivery::host::BoxThen;
@@ -57,10 +58,13 @@ pub trait Forwarder: Send + Sync {
     /// Sends the request at once. `respond` gets the total, once the returned responder has got this cell's result.
     fn forward(
         &self,
-        request: &AudienceRequest,
+        request: &mut AudienceRequest,
         deadline: Instant,
         respond: AudienceResponder,
     ) -> AudienceResponder;
+
+    /// Of the API's fullest link. It is called under the lock of the admission.
+    fn room(&self, api: &str) -> cell_link::Room;
 }
 
 pub struct Publishers {
@@ -271,7 +275,7 @@ impl Publishers {
 
     fn admit(
         self: &Arc<Publishers>,
-        request: AudienceRequest,
+        mut request: AudienceRequest,
         source: Source,
         forwarder: Option<&Arc<dyn Forwarder>>,
         respond: AudienceResponder,
@@ -284,7 +288,7 @@ impl Publishers {
         drop(stages);
         let Some(post) = request.command.post() else {
             let deadline = source.deadline();
-            let respond = forward(forwarder, &request, deadline, respond);
+            let respond = forward(forwarder, &mut request, deadline, respond);
             return self.delivery.publisher.send(request, deadline, None, respond);
         };
         let topic = request.topic.id();
@@ -404,7 +408,7 @@ impl Publishers {
 
     fn begin(self: &Arc<Publishers>, publish: Publish, charge: Option<Ticket>) {
         let Publish {
-            request,
+            mut request,
             topic,
             payload_bytes,
             source,
@@ -447,7 +451,7 @@ impl Publishers {
                     _ => {
                         // The wait for the permit may have lasted a whole pause.
                         let deadline = Instant::now() + PUBLISH_TIMEOUT;
-                        let respond = counted(forward(forwarder, &request, deadline, respond));
+                        let respond = counted(forward(forwarder, &mut request, deadline, respond));
                         delivery.publisher.send_and_settle(
                             request,
                             deadline,
@@ -462,7 +466,7 @@ impl Publishers {
             Source::Call { deadline }
             | Source::Stream { deadline, .. }
             | Source::OtherCell { deadline } => {
-                let respond = counted(forward(forwarder, &request, deadline, respond));
+                let respond = counted(forward(forwarder, &mut request, deadline, respond));
                 self.delivery.publisher.send_and_settle(request, deadline, None, respond, settle);
             }
         }
@@ -546,7 +550,7 @@ impl Publish {
 
 fn forward(
     forwarder: Option<Arc<dyn Forwarder>>,
-    request: &AudienceRequest,
+    request: &mut AudienceRequest,
     deadline: Instant,
     respond: AudienceResponder,
 ) -> AudienceResponder {

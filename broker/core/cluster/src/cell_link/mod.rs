@@ -7,19 +7,22 @@
 //!     └─────────────────────── after `PATIENCE` ───────────┘
 //! ```
 //!
-//! Only the *current* stream takes calls. Earlier ones stay open until their calls are answered.
+//! Only the *current* stream takes calls, and only a *window* of unread bytes, so that none grows old on its way. If it falls
+//! silent, the link dials another, and goes on with the first that answers. Earlier streams stay open until their calls are answered.
 //!
 //! Invariants:
 //!
 //! * Each call ends once: with its answer, or with [`Action::Fail`] at its deadline at the latest.
-//! * A call that the other cell may have read is never sent again. Without an answer, its outcome is unknown.
-//! * Calls with one order key are read in the order of their arrival, even if the earlier one was given up. For that, the other
-//!   side [rejects](may_read) old calls, and later ones wait until it would.
+//! * A call is never read after its end, or after it was sent again. For that, the other side [rejects](may_read) old calls, and
+//!   the link waits until it would.
+//! * A call that the other cell may have read is sent again only if it is repeatable. Without an answer, its outcome is unknown.
+//! * Calls with one order key are first read in the order of their arrival. The exception is a repeated call whose rejection was lost.
 //! * The link never says that a connection is gone.
 //!
 //! Checked by `each_call_ends_once_in_time_in_order_and_with_a_true_outcome`.
 
 mod queue;
+mod stream;
 #[cfg(test)]
 mod tests;
 
@@ -29,21 +32,23 @@ use std::time::{Duration, Instant};
 use posthorn_types::message::outcome::CellFault;
 
 pub use crate::cell_link::queue::Call;
-use crate::cell_link::queue::{Numbered, Queue};
+use crate::cell_link::queue::{Entry, Queue};
+use crate::cell_link::stream::{Health, Stream, Unanswered, WINDOW_INITIAL};
 
 /// How long calls wait for a stream, after the start or after the end of the last one.
 pub const PATIENCE: Duration = Duration::from_secs(2);
-/// A stream is given up after this time without a message.
+/// A stream is closed if nothing arrives for this long after a ping.
 pub const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The other side rejects a call that may have been on its way for longer.
 const TRANSIT_MAX: Duration = Duration::from_secs(3);
 /// Limits for the calls that are queued or unanswered.
 pub const CALLS_MAX: usize = 64 * 1024;
 pub const BYTES_MAX: usize = 64 * 1024 * 1024;
-const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The time from one attempt to open a stream to the next. It doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// An attempt that takes longer may have met a dead node, so the next one begins beside it.
+const DIAL_STAGGER: Duration = Duration::from_millis(750);
 /// A batch takes no further call once it has this many, or this many bytes.
 const BATCH_CALLS: usize = 256;
 const BATCH_BYTES: usize = 64 * 1024;
@@ -55,7 +60,10 @@ pub struct Link<Q, R> {
     state: State,
     /// Why there is no stream.
     fault: CellFault,
-    dialing: Dialing,
+    /// The cell is no longer listed.
+    is_closed: bool,
+    /// The attempts in progress, and when each began.
+    dials: BTreeMap<StreamId, Instant>,
     /// The earliest time for the next attempt, and the pause after it.
     next_dial_at: Instant,
     pause: Duration,
@@ -63,8 +71,9 @@ pub struct Link<Q, R> {
     last_stream: u64,
     queue: Queue<Q, R>,
     last_number: u64,
-    /// The order keys of calls that were given up, and until when the other side may still read those.
-    given_up: Vec<GivenUp>,
+    /// The calls up to this number are never sent again.
+    last_withdrawn: u64,
+    window: usize,
     /// Of the calls that have not ended.
     calls: usize,
     bytes: usize,
@@ -117,6 +126,8 @@ pub enum Lost {
 pub struct Batch<Q> {
     pub calls: Vec<Sent<Q>>,
     pub has_ping: bool,
+    /// Calls on another stream may be waiting for [`Link::on_queued`].
+    pub is_replaced: bool,
     /// By the other side's clock. The true time is no earlier.
     pub sent_at: Duration,
 }
@@ -128,41 +139,25 @@ pub struct Sent<Q> {
     pub request: Q,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Dialing {
-    Idle,
-    Wanted,
-    InProgress(StreamId),
-    /// The cell is no longer listed.
-    Never,
+#[derive(Debug, PartialEq, Eq)]
+pub struct Answered<R> {
+    pub responder: R,
+    /// An earlier attempt may have had an effect, whatever this answer says.
+    pub is_repeated: bool,
 }
 
-#[derive(Debug)]
-struct Stream<Q, R> {
-    /// By sequence number.
-    unanswered: BTreeMap<u64, Numbered<Q, R>>,
-    next_sequence: u64,
-    heard_at: Instant,
-    /// The other side's clock in the message that arrived then.
-    clock: Duration,
-    /// Of its last call.
-    sent_at: Instant,
-    ping: Ping,
-    /// From [`Action::Write`] until there is nothing to write.
-    is_writing: bool,
-}
-
-#[derive(Debug)]
-struct GivenUp {
-    order_keys: Vec<u64>,
-    until: Instant,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ping {
-    DueAt(Instant),
-    Due,
-    SentAt(Instant),
+/// How much more a link can take. The least of several is that of the fullest link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Room {
+    /// It is full while it replaces a stream that has failed.
+    Stalled,
+    Full,
+    /// Less than its window is queued or unread.
+    Free {
+        window: usize,
+    },
+    /// No call would wait.
+    Unlimited,
 }
 
 /// Whether the receiver may perform a call. `age` is the time since [`Batch::sent_at`].
@@ -175,14 +170,16 @@ impl<Q: Clone, R> Link<Q, R> {
         Link {
             state: State::Connecting { until: now + PATIENCE },
             fault: CellFault::NoLink,
-            dialing: Dialing::Wanted,
+            is_closed: false,
+            dials: BTreeMap::new(),
             next_dial_at: now,
             pause: PAUSE_MIN,
             streams: BTreeMap::new(),
             last_stream: 0,
             queue: Queue::new(),
             last_number: 0,
-            given_up: Vec::new(),
+            last_withdrawn: 0,
+            window: WINDOW_INITIAL,
             calls: 0,
             bytes: 0,
             late_at: None,
@@ -191,7 +188,7 @@ impl<Q: Clone, R> Link<Q, R> {
         }
     }
 
-    pub fn submit(&mut self, call: Call<Q, R>) {
+    pub fn submit(&mut self, now: Instant, call: Call<Q, R>) {
         if self.state == State::Down {
             let lost = Lost::Unreachable(self.fault);
             return self.actions.push_back(Action::Fail(call.responder, lost));
@@ -203,146 +200,160 @@ impl<Q: Clone, R> Link<Q, R> {
         self.bytes += call.bytes;
         self.late_at = Some(self.late_at.map_or(call.deadline, |at| at.min(call.deadline)));
         self.last_number += 1;
-        self.queue.insert(Numbered { number: self.last_number, call });
+        let stale_at = call.deadline - TRANSIT_MAX.min((call.deadline - now) / 2);
+        self.queue.insert(Entry { number: self.last_number, stale_at, is_repeated: false, call });
         self.wake_current();
+    }
+
+    /// Gives up all calls so far. Those that were sent may get their answers for as long as the other side may read them.
+    pub fn withdraw(&mut self, now: Instant) {
+        let queued = self.queue.take(|_| true);
+        self.fail(queued, Lost::Unreachable(CellFault::Absent));
+        for sent in self.streams.values_mut().flat_map(|stream| stream.unanswered.values_mut()) {
+            sent.entry.call.deadline = sent.entry.call.deadline.min(sent.mark.at + TRANSIT_MAX);
+        }
+        self.last_withdrawn = self.last_number;
+        self.fail_late(now);
     }
 
     /// Call this only when the stream has room. From now on, the other cell may read the calls.
     pub fn take_batch(&mut self, now: Instant, id: StreamId) -> Option<Batch<Q>> {
-        let is_current = self.is_current(id);
-        let stream = self.streams.get_mut(&id)?;
-        let sent_at = stream.clock + (now - stream.heard_at);
-        let mut batch = Batch { calls: Vec::new(), has_ping: stream.ping == Ping::Due, sent_at };
-        if batch.has_ping {
-            stream.ping = Ping::SentAt(now);
-        }
+        let is_replaced = !self.is_current(id);
+        let stream = self.streams.get_mut(&id).filter(|stream| stream.health != Health::Closed)?;
+        let mut calls = Vec::new();
         let mut bytes = 0;
         let mut late = Vec::new();
-        while is_current
-            && batch.calls.len() < BATCH_CALLS
+        while !is_replaced
+            && stream.has_room(self.window)
+            && calls.len() < BATCH_CALLS
             && bytes < BATCH_BYTES
             && let Some(next) = self.queue.pop()
         {
-            if next.call.deadline <= now {
-                late.push(next.call);
+            // Otherwise a long queue would fill the link with calls that expire on their way.
+            let is_stale = next.stale_at <= now && self.queue.bytes() >= self.window;
+            if is_stale || next.call.deadline <= now {
+                late.push(next);
                 continue;
             }
             bytes += next.call.bytes;
-            batch.calls.push(stream.send(now, next));
+            calls.push(stream.send(now, next));
         }
-        let has_content = batch.has_ping || !batch.calls.is_empty();
-        stream.is_writing = has_content;
+        let has_ping = stream.take_ping(now, self.window);
+        stream.is_writing = has_ping || !calls.is_empty();
+        let batch = stream.is_writing.then(|| Batch {
+            calls,
+            has_ping,
+            is_replaced,
+            sent_at: stream.clock(now),
+        });
         self.fail(late, Lost::Busy);
-        has_content.then_some(batch)
+        batch
     }
 
     /// The other side has shown that it is the right cell. Its clock for this stream has begun before.
     pub fn on_opened(&mut self, now: Instant, id: StreamId) {
-        if self.dialing != Dialing::InProgress(id) {
+        if self.dials.remove(&id).is_none() {
             return;
         }
         self.replace_current(State::Up { current: id });
         self.streams.insert(id, Stream::new(now));
-        self.dialing = Dialing::Idle;
-        self.fault = CellFault::NoLink;
-        self.pause = PAUSE_MIN;
-        self.next_dial_at = self.next_dial_at.min(now + PAUSE_MIN);
+        self.reset_dials(now + PAUSE_MIN);
         self.wake(id);
     }
 
     /// A stream has broken, or could not be opened.
     pub fn on_ended(&mut self, now: Instant, id: StreamId, fault: CellFault) {
-        if self.dialing == Dialing::InProgress(id) {
-            self.dialing = Dialing::Wanted;
+        if self.dials.remove(&id).is_some() {
             self.fault = fault;
             return self.actions.push_back(Action::Close(id));
         }
-        if self.is_current(id) {
-            self.reconnect(now);
+        self.stop_using(now, id);
+        if let Some(stream) = self.open_stream(id) {
+            stream.health = Health::Closed;
+            self.on_closed(now, id);
         }
-        self.give_up(id);
     }
 
-    /// Any message has arrived, with the other side's clock.
+    /// A message has arrived with the other side's clock. For a part of a message, the clock is zero.
     pub fn on_heard(&mut self, now: Instant, id: StreamId, clock: Duration) {
-        if let Some(stream) = self.streams.get_mut(&id) {
-            stream.heard_at = now;
-            stream.clock = clock;
+        let Some(stream) = self.open_stream(id) else { return };
+        let was_silent = stream.health != Health::Heard;
+        stream.on_heard(now, clock);
+        if was_silent && !self.needs_stream() {
+            self.reset_dials(now);
         }
+        self.wake(id);
     }
 
-    /// Returns the responder, unless the call has ended.
-    pub fn on_answer(&mut self, id: StreamId, sequence: u64) -> Option<R> {
-        let call = self.streams.get_mut(&id)?.unanswered.remove(&sequence)?.call;
-        self.on_settled(id, call.order_key);
-        Some(self.end(call))
+    /// None if the call has ended.
+    pub fn on_answer(&mut self, now: Instant, id: StreamId, sequence: u64) -> Option<Answered<R>> {
+        let stream = self.streams.get_mut(&id)?;
+        let Unanswered { entry, mark, hold } = stream.unanswered.remove(&sequence)?;
+        self.window = stream.on_read(now, mark, self.window);
+        self.release(id, hold);
+        Some(Answered { is_repeated: entry.is_repeated, responder: self.end(entry.call) })
+    }
+
+    /// A call waits only for clients, so no other can overtake it.
+    pub fn on_queued(&mut self, id: StreamId, sequence: u64) {
+        let sent = self.streams.get_mut(&id).and_then(|own| own.unanswered.get_mut(&sequence));
+        let hold = sent.and_then(|sent| sent.hold.take());
+        self.release(id, hold);
     }
 
     pub fn on_pong(&mut self, now: Instant, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        if let Ping::SentAt(sent_at) = stream.ping {
-            stream.ping = Ping::DueAt(now + PING_INTERVAL);
-            self.round_trip = Some(now - sent_at);
-        }
+        let Some(mark) = stream.on_pong(now) else { return };
+        self.window = stream.on_read(now, mark, self.window);
+        self.round_trip = Some(now - mark.at);
+        self.wake(id);
     }
 
     /// The other side asks for a new stream. The link uses this one until then.
     pub fn on_leaving(&mut self, id: StreamId) {
-        if self.is_current(id) {
-            self.want_stream();
+        if let Some(stream) = self.open_stream(id) {
+            stream.is_leaving = true;
         }
     }
 
     /// The other side will never read the calls from this sequence number on. So they can be sent again.
     pub fn on_stopped(&mut self, now: Instant, id: StreamId, first_unread: u64) {
-        if self.is_current(id) {
-            self.reconnect(now);
-        }
-        let Some(stream) = self.streams.get_mut(&id) else { return };
-        for unread in stream.unanswered.split_off(&first_unread).into_values() {
-            let order_key = unread.call.order_key;
-            self.queue.insert(unread);
-            self.on_settled(id, order_key);
-        }
-        if self.state == State::Down {
-            self.go_down();
-        }
+        self.stop_using(now, id);
+        let unread = self.take_sent(id, |sequence, _| sequence >= first_unread);
+        unread.into_iter().for_each(|entry| self.put_back(entry));
     }
 
     /// The address or the credentials have changed, so new calls need a new stream.
     pub fn on_reconfigured(&mut self, now: Instant) {
-        self.set_dialing(Dialing::Wanted);
-        self.next_dial_at = now;
-        self.pause = PAUSE_MIN;
-        self.fault = CellFault::NoLink;
-        self.reconnect(now);
+        self.reset_dials(now);
+        self.replace_current(State::Connecting { until: now + PATIENCE });
     }
 
     /// The cell is no longer listed. The calls that were sent may still get their answers. No other request may follow.
     pub fn close(&mut self) {
-        self.set_dialing(Dialing::Never);
+        self.reset_dials(self.next_dial_at);
+        self.is_closed = true;
         self.fault = CellFault::NotListed;
         self.go_down();
     }
 
     pub fn handle_timeout(&mut self, now: Instant) {
         for id in Vec::from_iter(self.streams.keys().copied()) {
-            self.check_stream(now, id);
+            self.check_health(now, id);
+            if self.recall_at(id).is_some_and(|at| at <= now) {
+                self.recall(id);
+            }
         }
         if matches!(self.state, State::Connecting { until } if until <= now) {
             self.go_down();
         }
-        for GivenUp { order_keys, .. } in self.given_up.extract_if(.., |calls| calls.until <= now) {
-            order_keys.into_iter().for_each(|order_key| self.queue.release(order_key));
-        }
-        self.wake_current();
         if self.late_at.is_some_and(|at| at <= now) {
             self.fail_late(now);
         }
-        if self.dialing == Dialing::Wanted && self.next_dial_at <= now {
+        if self.dial_at().is_some_and(|at| at <= now) {
             self.last_stream += 1;
             let id = StreamId(self.last_stream);
-            self.dialing = Dialing::InProgress(id);
+            self.dials.insert(id, now);
             self.next_dial_at = now + self.pause;
             self.pause = (2 * self.pause).min(PAUSE_MAX);
             self.actions.push_back(Action::Dial(id));
@@ -363,10 +374,23 @@ impl<Q: Clone, R> Link<Q, R> {
             State::Connecting { until } => Some(until),
             State::Up { .. } | State::Down => None,
         };
-        let dial = (self.dialing == Dialing::Wanted).then_some(self.next_dial_at);
-        let streams = self.streams.values().map(Stream::next_check_at);
-        let holds = self.given_up.iter().map(|calls| calls.until);
-        [patience, dial, self.late_at].into_iter().flatten().chain(streams).chain(holds).min()
+        let streams =
+            self.streams.iter().flat_map(|(id, own)| [own.poll_timeout(), self.recall_at(*id)]);
+        streams.chain([patience, self.dial_at(), self.late_at]).flatten().min()
+    }
+
+    pub fn room(&self) -> Room {
+        let current = self.current();
+        if self.state == State::Down {
+            Room::Unlimited
+        } else if self.queue.bytes() + current.map_or(0, Stream::unread_bytes) < self.window {
+            Room::Free { window: self.window }
+        } else if current.is_some() && self.streams.values().all(|own| own.health == Health::Heard)
+        {
+            Room::Full
+        } else {
+            Room::Stalled
+        }
     }
 
     pub fn state(&self) -> State {
@@ -385,48 +409,66 @@ impl<Q: Clone, R> Link<Q, R> {
 
     /// Whether it is closed, and all its calls have ended.
     pub fn is_finished(&self) -> bool {
-        self.dialing == Dialing::Never && self.streams.is_empty()
+        self.is_closed && self.streams.is_empty()
     }
 
     fn is_current(&self, id: StreamId) -> bool {
         self.state == State::Up { current: id }
     }
 
+    fn current(&self) -> Option<&Stream<Q, R>> {
+        let State::Up { current } = self.state else { return None };
+        self.streams.get(&current)
+    }
+
+    fn open_stream(&mut self, id: StreamId) -> Option<&mut Stream<Q, R>> {
+        self.streams.get_mut(&id).filter(|stream| stream.health != Health::Closed)
+    }
+
     fn wake_current(&mut self) {
-        if let State::Up { current } = self.state
-            && self.queue.may_have_next()
-        {
+        if let State::Up { current } = self.state {
             self.wake(current);
         }
     }
 
+    /// Has a stream written, if there is something to write.
     fn wake(&mut self, id: StreamId) {
-        if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_writing) {
+        let has_calls = self.is_current(id) && self.queue.may_have_next();
+        let window = self.window;
+        let Some(stream) = self.open_stream(id).filter(|stream| !stream.is_writing) else { return };
+        if has_calls && stream.has_room(window) || stream.wants_ping(window) {
             stream.is_writing = true;
             self.actions.push_back(Action::Write(id));
         }
     }
 
-    fn want_stream(&mut self) {
-        if self.dialing == Dialing::Idle {
-            self.dialing = Dialing::Wanted;
-        }
+    fn needs_stream(&self) -> bool {
+        self.current().is_none_or(|stream| stream.is_leaving || stream.health != Health::Heard)
     }
 
-    fn set_dialing(&mut self, dialing: Dialing) {
-        if let Dialing::InProgress(id) = std::mem::replace(&mut self.dialing, dialing) {
-            self.actions.push_back(Action::Close(id));
+    fn dial_at(&self) -> Option<Instant> {
+        if self.is_closed || !self.needs_stream() {
+            return None;
         }
+        self.dials.values().map(|at| *at + DIAL_STAGGER).chain([self.next_dial_at]).max()
     }
 
-    fn reconnect(&mut self, now: Instant) {
-        self.replace_current(State::Connecting { until: now + PATIENCE });
-        self.want_stream();
+    /// Abandons the attempts in progress, and forgets those that have failed.
+    fn reset_dials(&mut self, next_at_latest: Instant) {
+        self.actions.extend(std::mem::take(&mut self.dials).into_keys().map(Action::Close));
+        self.next_dial_at = self.next_dial_at.min(next_at_latest);
+        self.pause = PAUSE_MIN;
+        self.fault = CellFault::NoLink;
+    }
+
+    fn stop_using(&mut self, now: Instant, id: StreamId) {
+        if self.is_current(id) {
+            self.replace_current(State::Connecting { until: now + PATIENCE });
+        }
     }
 
     fn go_down(&mut self) {
         self.replace_current(State::Down);
-        self.want_stream();
         let queued = self.queue.take(|_| true);
         self.fail(queued, Lost::Unreachable(self.fault));
     }
@@ -435,78 +477,103 @@ impl<Q: Clone, R> Link<Q, R> {
     fn replace_current(&mut self, state: State) {
         let State::Up { current } = std::mem::replace(&mut self.state, state) else { return };
         let sent = self.streams.get(&current).into_iter().flat_map(|own| own.unanswered.values());
-        sent.for_each(|sent| self.queue.hold(sent.call.order_key));
-        self.close_if_done(current);
+        sent.filter_map(|sent| sent.hold).for_each(|order_key| self.queue.hold(order_key));
+        self.release(current, None);
     }
 
-    /// A call has been removed from its stream.
-    fn on_settled(&mut self, id: StreamId, order_key: u64) {
+    /// Lets later calls follow some of a stream's. An earlier stream ends with its last call.
+    fn release(&mut self, id: StreamId, holds: impl IntoIterator<Item = u64>) {
         if !self.is_current(id) {
-            self.queue.release(order_key);
-            self.close_if_done(id);
-            self.wake_current();
+            holds.into_iter().for_each(|order_key| self.queue.release(order_key));
+            let done = self.streams.extract_if(id..=id, |_, stream| stream.unanswered.is_empty());
+            let open = done.filter(|(_, stream)| stream.health != Health::Closed);
+            self.actions.extend(open.map(|_| Action::Close(id)));
         }
+        self.wake_current();
     }
 
-    fn close_if_done(&mut self, id: StreamId) {
-        if self.streams.get(&id).is_some_and(|stream| stream.unanswered.is_empty()) {
-            self.streams.remove(&id);
-            self.actions.push_back(Action::Close(id));
-        }
-    }
-
-    fn check_stream(&mut self, now: Instant, id: StreamId) {
-        let Some(stream) = self.streams.get_mut(&id) else { return };
-        if stream.heard_at + SILENCE_MAX <= now {
-            // Calls have waited long enough. More would take up the room of their callers' other calls.
-            if self.is_current(id) {
-                self.go_down();
+    fn check_health(&mut self, now: Instant, id: StreamId) {
+        let Some(stream) = self.open_stream(id) else { return };
+        let before = stream.health;
+        stream.handle_timeout(now);
+        match stream.health {
+            Health::Closed => self.on_closed(now, id),
+            // If this node has paused, it first reads what has arrived meanwhile.
+            Health::Silent { .. } if before == Health::Heard => {
+                self.next_dial_at = self.next_dial_at.max(now + PAUSE_MIN);
             }
-            self.give_up(id);
-        } else if matches!(stream.ping, Ping::DueAt(at) if at <= now) {
-            stream.ping = Ping::Due;
-            self.wake(id);
+            Health::Silent { .. } | Health::Heard => self.wake(id),
         }
     }
 
-    /// Closes a stream that is not the current one. Its calls still hold later ones back.
-    fn give_up(&mut self, id: StreamId) {
-        debug_assert!(!self.is_current(id), "later calls could overtake those that are given up");
-        let Some(stream) = self.streams.remove(&id) else { return };
+    fn on_closed(&mut self, now: Instant, id: StreamId) {
         self.actions.push_back(Action::Close(id));
-        let calls: Vec<_> = stream.unanswered.into_values().map(|sent| sent.call).collect();
-        let order_keys = calls.iter().map(|call| call.order_key).collect();
-        self.given_up.push(GivenUp { order_keys, until: stream.sent_at + TRANSIT_MAX });
-        self.fail(calls, Lost::Unknown);
+        // Calls have waited long enough. More would take up the room of their callers' other calls.
+        if self.is_current(id) {
+            self.go_down();
+        }
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.readable_until.get_or_insert(now);
+        }
     }
 
-    fn fail_late_of(&mut self, now: Instant, id: StreamId) {
+    fn recall_at(&self, id: StreamId) -> Option<Instant> {
+        let stream = self.streams.get(&id)?;
+        stream.readable_until.filter(|_| stream.health != Health::Heard && !self.is_current(id))
+    }
+
+    /// Takes back the calls of a failed stream. Those that cannot be repeated stay for as long as an answer may come.
+    fn recall(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        let calls = stream.unanswered.extract_if(.., |_, sent| sent.call.deadline <= now);
-        let calls: Vec<_> = calls.map(|(_, sent)| sent.call).collect();
-        calls.iter().for_each(|call| self.on_settled(id, call.order_key));
-        self.fail(calls, Lost::Unknown);
+        stream.readable_until = None;
+        let is_closed = stream.health == Health::Closed;
+        for entry in self.take_sent(id, |_, call| call.is_repeatable) {
+            self.put_back(Entry { is_repeated: true, ..entry });
+        }
+        let others = self.take_sent(id, |_, _| is_closed);
+        self.fail(others, Lost::Unknown);
+    }
+
+    fn take_sent(
+        &mut self,
+        id: StreamId,
+        is_meant: impl Fn(u64, &Call<Q, R>) -> bool,
+    ) -> Vec<Entry<Q, R>> {
+        let Some(Stream { unanswered, .. }) = self.streams.get_mut(&id) else { return Vec::new() };
+        let taken =
+            unanswered.extract_if(.., |sequence, sent| is_meant(*sequence, &sent.entry.call));
+        let (entries, holds): (_, Vec<_>) = taken.map(|(_, sent)| (sent.entry, sent.hold)).unzip();
+        self.release(id, holds.into_iter().flatten());
+        entries
+    }
+
+    fn put_back(&mut self, entry: Entry<Q, R>) {
+        if self.state == State::Down || entry.number <= self.last_withdrawn {
+            return self.fail([entry], Lost::Unreachable(self.fault));
+        }
+        self.queue.insert(entry);
+        self.wake_current();
     }
 
     fn fail_late(&mut self, now: Instant) {
-        let lost = match self.state {
-            State::Up { .. } => Lost::Busy,
-            State::Connecting { .. } | State::Down => Lost::Unreachable(self.fault),
-        };
+        let is_heard = self.current().is_some_and(|stream| stream.health == Health::Heard);
         let late = self.queue.take(|call| call.deadline <= now);
-        self.fail(late, lost);
+        self.fail(late, if is_heard { Lost::Busy } else { Lost::Unreachable(self.fault) });
         for id in Vec::from_iter(self.streams.keys().copied()) {
-            self.fail_late_of(now, id);
+            let late = self.take_sent(id, |_, call| call.deadline <= now);
+            self.fail(late, Lost::Unknown);
         }
         let sent = self.streams.values().flat_map(|stream| stream.unanswered.values());
-        let first = sent.map(|sent| sent.call.deadline).chain(self.queue.first_deadline()).min();
+        let first =
+            sent.map(|sent| sent.entry.call.deadline).chain(self.queue.first_deadline()).min();
         debug_assert_eq!(first.is_some(), self.calls > 0, "a call is lost, or has ended twice");
         self.late_at = first.map(|first| first.max(now + DEADLINE_RESOLUTION));
     }
 
-    fn fail(&mut self, calls: Vec<Call<Q, R>>, lost: Lost) {
-        for call in calls {
-            let responder = self.end(call);
+    fn fail(&mut self, entries: impl IntoIterator<Item = Entry<Q, R>>, lost: Lost) {
+        for entry in entries {
+            let lost = if entry.is_repeated { Lost::Unknown } else { lost };
+            let responder = self.end(entry.call);
             self.actions.push_back(Action::Fail(responder, lost));
         }
     }
@@ -516,45 +583,5 @@ impl<Q: Clone, R> Link<Q, R> {
         self.bytes -= call.bytes;
         debug_assert!(self.calls > 0 || self.bytes == 0, "an idle link counts bytes");
         call.responder
-    }
-}
-
-impl<Q: Clone, R> Stream<Q, R> {
-    fn new(now: Instant) -> Stream<Q, R> {
-        Stream {
-            unanswered: BTreeMap::new(),
-            next_sequence: 0,
-            heard_at: now,
-            clock: Duration::ZERO,
-            sent_at: now,
-            ping: Ping::Due,
-            is_writing: false,
-        }
-    }
-
-    fn send(&mut self, now: Instant, next: Numbered<Q, R>) -> Sent<Q> {
-        debug_assert!(
-            self.unanswered.last_key_value().is_none_or(|(_, last)| {
-                last.call.order_key != next.call.order_key || last.number < next.number
-            }),
-            "a call has overtaken one with the same order key"
-        );
-        let sent = Sent {
-            sequence: self.next_sequence,
-            time_left: next.call.deadline - now,
-            request: next.call.request.clone(),
-        };
-        self.next_sequence += 1;
-        self.sent_at = now;
-        self.unanswered.insert(sent.sequence, next);
-        sent
-    }
-
-    fn next_check_at(&self) -> Instant {
-        let silent_at = self.heard_at + SILENCE_MAX;
-        match self.ping {
-            Ping::DueAt(at) => at.min(silent_at),
-            Ping::Due | Ping::SentAt(_) => silent_at,
-        }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Two streams may end at different nodes. So a call is *held* while an earlier stream has unanswered calls with its order key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 /// `Q` is sent, and `R` gets the outcome.
@@ -12,21 +12,30 @@ pub struct Call<Q, R> {
     pub order_key: u64,
     pub bytes: usize,
     pub deadline: Instant,
+    /// Performing it twice has the same effect as performing it once.
+    pub is_repeatable: bool,
     pub request: Q,
     pub responder: R,
 }
 
 #[derive(Debug)]
-pub(super) struct Numbered<Q, R> {
+pub(super) struct Entry<Q, R> {
     /// Its place in the order of arrival.
     pub(super) number: u64,
+    /// From then on, a full link may take longer than the call has left.
+    pub(super) stale_at: Instant,
+    /// The other side may have read it from an earlier stream.
+    pub(super) is_repeated: bool,
     pub(super) call: Call<Q, R>,
 }
 
 #[derive(Debug)]
 pub(super) struct Queue<Q, R> {
-    /// By number.
-    calls: BTreeMap<u64, Call<Q, R>>,
+    calls: VecDeque<Entry<Q, R>>,
+    /// False if calls have returned, and are not yet at their old places.
+    is_sorted: bool,
+    /// Including the calls that are held.
+    bytes: usize,
     /// By order key.
     holds: BTreeMap<u64, Hold<Q, R>>,
 }
@@ -35,16 +44,22 @@ pub(super) struct Queue<Q, R> {
 struct Hold<Q, R> {
     /// The calls on earlier streams.
     unanswered: usize,
-    held: Vec<Numbered<Q, R>>,
+    held: Vec<Entry<Q, R>>,
 }
 
 impl<Q, R> Queue<Q, R> {
     pub(super) fn new() -> Queue<Q, R> {
-        Queue { calls: BTreeMap::new(), holds: BTreeMap::new() }
+        Queue { calls: VecDeque::new(), is_sorted: true, bytes: 0, holds: BTreeMap::new() }
     }
 
-    pub(super) fn insert(&mut self, Numbered { number, call }: Numbered<Q, R>) {
-        self.calls.insert(number, call);
+    pub(super) fn insert(&mut self, entry: Entry<Q, R>) {
+        self.is_sorted &= self.calls.back().is_none_or(|last| last.number < entry.number);
+        self.bytes += entry.call.bytes;
+        self.calls.push_back(entry);
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// False if [`Queue::pop`] would certainly return nothing.
@@ -53,13 +68,17 @@ impl<Q, R> Queue<Q, R> {
     }
 
     /// The oldest call that is not held.
-    pub(super) fn pop(&mut self) -> Option<Numbered<Q, R>> {
+    pub(super) fn pop(&mut self) -> Option<Entry<Q, R>> {
+        if !std::mem::replace(&mut self.is_sorted, true) {
+            self.calls.make_contiguous().sort_by_key(|entry| entry.number);
+        }
         loop {
-            let (number, call) = self.calls.pop_first()?;
-            match self.holds.get_mut(&call.order_key) {
-                Some(hold) => hold.held.push(Numbered { number, call }),
-                None => return Some(Numbered { number, call }),
-            }
+            let entry = self.calls.pop_front()?;
+            let Some(hold) = self.holds.get_mut(&entry.call.order_key) else {
+                self.bytes -= entry.call.bytes;
+                return Some(entry);
+            };
+            hold.held.push(entry);
         }
     }
 
@@ -75,24 +94,26 @@ impl<Q, R> Queue<Q, R> {
         let Some(hold) = self.holds.get_mut(&order_key) else { return };
         hold.unanswered -= 1;
         if hold.unanswered == 0 {
-            let held = std::mem::take(&mut hold.held);
+            self.is_sorted &= hold.held.is_empty();
+            self.calls.extend(hold.held.drain(..));
             self.holds.remove(&order_key);
-            held.into_iter().for_each(|call| self.insert(call));
         }
     }
 
     /// Removes calls, whether or not they are held.
-    pub(super) fn take(&mut self, is_meant: impl Fn(&Call<Q, R>) -> bool) -> Vec<Call<Q, R>> {
+    pub(super) fn take(&mut self, is_meant: impl Fn(&Call<Q, R>) -> bool) -> Vec<Entry<Q, R>> {
+        let mut calls = Vec::from(std::mem::take(&mut self.calls));
         let mut taken = Vec::new();
-        for hold in self.holds.values_mut() {
-            taken.extend(hold.held.extract_if(.., |one| is_meant(&one.call)).map(|one| one.call));
+        for entries in self.holds.values_mut().map(|hold| &mut hold.held).chain([&mut calls]) {
+            taken.extend(entries.extract_if(.., |entry| is_meant(&entry.call)));
         }
-        taken.extend(self.calls.extract_if(.., |_, call| is_meant(call)).map(|(_, call)| call));
+        self.calls = calls.into();
+        self.bytes -= taken.iter().map(|entry| entry.call.bytes).sum::<usize>();
         taken
     }
 
     pub(super) fn first_deadline(&self) -> Option<Instant> {
-        let held = self.holds.values().flat_map(|hold| &hold.held).map(|one| &one.call);
-        self.calls.values().chain(held).map(|call| call.deadline).min()
+        let held = self.holds.values().flat_map(|hold| &hold.held);
+        self.calls.iter().chain(held).map(|entry| entry.call.deadline).min()
     }
 }

@@ -23,6 +23,7 @@ use futures_util::future::{FutureExt as _, join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use posthorn_base::batch;
+use posthorn_cluster::cell_link::Room;
 use posthorn_cluster::directory::Directory;
 use posthorn_cluster::gaps::marks::GapMark;
 use posthorn_consensus::{Consensus, Registrar};
@@ -228,9 +229,13 @@ impl AllCells {
 }
 
 impl Forwarder for AllCells {
+    fn room(&self, api: &str) -> Room {
+        self.cells.room(api)
+    }
+
     fn forward(
         &self,
-        request: &AudienceRequest,
+        request: &mut AudienceRequest,
         deadline: Instant,
         respond: AudienceResponder,
     ) -> AudienceResponder {

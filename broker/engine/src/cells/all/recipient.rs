@@ -137,6 +137,7 @@ impl Recipient {
         let mut state = self.state.lock();
         if state.attendance.handle_timeout(now) {
             self.is_absent.send_replace(true);
+            self.cells.withdraw(self.cell, &self.api);
             warn!(cell = %self.cell, api = &*self.api, "a cell is absent, so publishes skip it");
             let error = format!("it is absent, so publishes of the API `{}` skip it", self.api);
             self.cells.reporter(self.cell).record(None, &error);
@@ -178,7 +179,7 @@ impl Recipient {
         self.cells.submit(
             self.cell,
             Some(&self.api),
-            Outgoing { order_key, request, deadline, waiter },
+            Outgoing { order_key, request, deadline, is_repeatable: false, waiter },
         );
         let this = self.clone();
         async move {

@@ -1,5 +1,6 @@
 mod simulation;
 
+use super::stream::{PING_INTERVAL, QUIET_MIN};
 use super::*;
 
 const MS: Duration = Duration::from_millis(1);
@@ -8,7 +9,7 @@ const FIRST: StreamId = StreamId(1);
 const SECOND: StreamId = StreamId(2);
 const NO_LINK: Lost = Lost::Unreachable(CellFault::NoLink);
 
-/// The first letter of a call's name is its order key.
+/// The first letter of a call's name is its order key. A name that ends in `!` is repeatable.
 struct Scene {
     link: Link<&'static str, &'static str>,
     now: Instant,
@@ -36,7 +37,10 @@ impl Scene {
     fn submit_sized(&mut self, name: &'static str, bytes: usize) {
         let order_key = name.as_bytes()[0].into();
         let deadline = self.now + TIMEOUT;
-        self.link.submit(Call { order_key, bytes, deadline, request: name, responder: name });
+        let is_repeatable = name.ends_with('!');
+        let call =
+            Call { order_key, bytes, deadline, is_repeatable, request: name, responder: name };
+        self.link.submit(self.now, call);
     }
 
     fn written(&mut self, id: StreamId) -> Vec<&'static str> {
@@ -54,6 +58,28 @@ impl Scene {
         std::iter::from_fn(|| self.link.poll_action()).collect()
     }
 
+    fn answer(&mut self, id: StreamId, sequence: u64) -> Option<&'static str> {
+        self.link.on_answer(self.now, id, sequence).map(|answered| answered.responder)
+    }
+
+    /// Lets time pass, while the second stream is heard.
+    fn wait(&mut self, time: Duration) -> Vec<Action<&'static str>> {
+        self.link.on_heard(self.now + time, SECOND, Duration::ZERO);
+        self.pass(time)
+    }
+
+    /// The first stream has taken these calls, and has just fallen silent.
+    fn silent(names: &[&'static str]) -> Scene {
+        let mut scene = Scene::up();
+        scene.written(FIRST);
+        scene.link.on_pong(scene.now, FIRST);
+        scene.pass(PING_INTERVAL);
+        scene.submit(names);
+        assert_eq!(scene.written(FIRST), names);
+        assert_eq!(scene.pass(QUIET_MIN), []);
+        scene
+    }
+
     fn open_second(&mut self) {
         assert_eq!(self.pass(PAUSE_MIN).pop(), Some(Action::Dial(SECOND)));
         self.link.on_opened(self.now, SECOND);
@@ -67,11 +93,15 @@ fn calls_wait_for_the_first_stream_and_share_a_batch() {
     assert_eq!(scene.pass(600 * MS), []);
     scene.link.on_opened(scene.now, FIRST);
     let sent = |sequence, request| Sent { sequence, time_left: TIMEOUT - 600 * MS, request };
-    let batch =
-        Batch { calls: vec![sent(0, "a"), sent(1, "b")], has_ping: true, sent_at: Duration::ZERO };
+    let batch = Batch {
+        calls: vec![sent(0, "a"), sent(1, "b")],
+        has_ping: true,
+        is_replaced: false,
+        sent_at: Duration::ZERO,
+    };
     assert_eq!(scene.link.take_batch(scene.now, FIRST), Some(batch));
-    assert_eq!(scene.link.on_answer(FIRST, 1), Some("b"));
-    assert_eq!(scene.link.on_answer(FIRST, 1), None);
+    assert_eq!(scene.answer(FIRST, 1), Some("b"));
+    assert_eq!(scene.answer(FIRST, 1), None);
     assert_eq!(scene.link.waiting(), 1);
 }
 
@@ -98,52 +128,109 @@ fn the_pauses_between_attempts_double_up_to_a_limit() {
 }
 
 #[test]
-fn after_silence_sent_calls_are_unknown_and_the_others_unreachable() {
-    let mut scene = Scene::up();
-    scene.submit(&["a"]);
-    assert_eq!(scene.written(FIRST), ["a"]);
+fn an_attempt_that_hangs_does_not_delay_the_next() {
+    let mut scene = Scene::dialing();
+    assert_eq!(scene.pass(DIAL_STAGGER), [Action::Dial(SECOND)]);
+    scene.link.on_opened(scene.now, SECOND);
+    assert_eq!(scene.actions(), [Action::Close(FIRST), Action::Write(SECOND)]);
+}
+
+#[test]
+fn after_long_silence_sent_calls_are_unknown_and_the_others_unreachable() {
+    let mut scene = Scene::silent(&["a!"]);
     scene.submit(&["b"]);
-    assert_eq!(scene.pass(SILENCE_MAX - MS), [Action::Write(FIRST)]);
-    let expected = [
-        Action::Fail("b", NO_LINK),
-        Action::Close(FIRST),
-        Action::Fail("a", Lost::Unknown),
-        Action::Dial(SECOND),
-    ];
+    assert_eq!(scene.written(FIRST), [""; 0]);
+    assert_eq!(scene.pass(SILENCE_MAX - QUIET_MIN - MS), [Action::Dial(SECOND)]);
+    let expected =
+        [Action::Close(FIRST), Action::Fail("b", NO_LINK), Action::Fail("a!", Lost::Unknown)];
     assert_eq!(scene.pass(MS), expected);
     assert_eq!(scene.link.state(), State::Down);
 }
 
 #[test]
+fn the_next_stream_repeats_the_calls_of_a_silent_one_at_their_old_places() {
+    let mut scene = Scene::silent(&["a1!", "b", "a2!"]);
+    scene.submit(&["a3", "c"]);
+    scene.open_second();
+    assert_eq!(scene.written(SECOND), ["c"]);
+    scene.wait(TRANSIT_MAX - QUIET_MIN - PAUSE_MIN);
+    assert_eq!(scene.written(SECOND), ["a1!", "a2!", "a3"]);
+    assert_eq!(scene.answer(FIRST, 1), Some("b"));
+}
+
+#[test]
+fn a_pause_of_this_node_costs_no_stream_and_makes_no_call_look_old() {
+    let mut scene = Scene::up();
+    scene.submit(&["a"]);
+    assert_eq!(scene.written(FIRST), ["a"]);
+    assert_eq!(scene.pass(8000 * MS), []);
+    scene.link.on_heard(scene.now, FIRST, MS);
+    assert_eq!(scene.answer(FIRST, 0), Some("a"));
+    assert_eq!(scene.pass(PAUSE_MIN), []);
+    scene.submit(&["b"]);
+    assert!(scene.link.take_batch(scene.now, FIRST).unwrap().sent_at > 8000 * MS);
+}
+
+#[test]
 fn pongs_keep_an_idle_stream_and_measure_the_round_trip() {
     let mut scene = Scene::up();
-    let mut sent_at = Duration::ZERO;
     for _ in 0..20 {
-        let ping = Batch { calls: Vec::new(), has_ping: true, sent_at };
-        assert_eq!(scene.link.take_batch(scene.now, FIRST), Some(ping));
+        assert!(scene.link.take_batch(scene.now, FIRST).unwrap().has_ping);
         assert_eq!(scene.link.take_batch(scene.now, FIRST), None);
         assert_eq!(scene.pass(150 * MS), []);
-        scene.link.on_heard(scene.now, FIRST, sent_at + 150 * MS);
+        scene.link.on_heard(scene.now, FIRST, Duration::ZERO);
         scene.link.on_pong(scene.now, FIRST);
-        sent_at += 150 * MS + PING_INTERVAL;
         assert_eq!(scene.pass(PING_INTERVAL), [Action::Write(FIRST)]);
     }
     assert_eq!(scene.link.round_trip(), Some(150 * MS));
 }
 
 #[test]
-fn a_call_on_a_broken_stream_is_not_sent_again_and_is_not_overtaken() {
+fn a_call_on_a_broken_stream_fails_and_is_followed_only_once_it_cannot_be_read() {
     let mut scene = Scene::up();
     scene.submit(&["a1"]);
     assert_eq!(scene.written(FIRST), ["a1"]);
     scene.link.on_ended(scene.now, FIRST, CellFault::NoLink);
-    assert_eq!(scene.actions(), [Action::Close(FIRST), Action::Fail("a1", Lost::Unknown)]);
+    assert_eq!(scene.actions(), [Action::Close(FIRST)]);
     scene.submit(&["a2", "b"]);
     scene.open_second();
-    scene.pass(TRANSIT_MAX - PAUSE_MIN - MS);
+    scene.wait(TRANSIT_MAX - PAUSE_MIN - MS);
     assert_eq!(scene.written(SECOND), ["b"]);
-    assert_eq!(scene.pass(MS), [Action::Write(SECOND)]);
+    assert_eq!(scene.pass(MS), [Action::Write(SECOND), Action::Fail("a1", Lost::Unknown)]);
     assert_eq!(scene.written(SECOND), ["a2"]);
+}
+
+#[test]
+fn three_times_its_capacity_keep_a_link_full_of_calls_that_arrive_in_time() {
+    const BYTES: u32 = 20_000;
+    for (bytes_per_s, round_trip_ms) in [(50_000, 1), (1_000_000, 150), (10_000_000, 600)] {
+        let mut scene = Scene::up();
+        let per_call = Duration::from_secs(BYTES.into()) / bytes_per_s;
+        let mut free_at = scene.now;
+        let mut replies = VecDeque::new();
+        let mut answered = 0;
+        let capacity = 60 * bytes_per_s / BYTES;
+        for _ in 0..3 * capacity {
+            while let Some(batch) = scene.link.take_batch(scene.now, FIRST) {
+                free_at = free_at.max(scene.now) + per_call * batch.calls.len() as u32;
+                replies.push_back((free_at + round_trip_ms * MS, free_at - scene.now, batch));
+            }
+            scene.link.on_heard(scene.now, FIRST, Duration::ZERO);
+            scene.pass(per_call / 3);
+            while replies.front().is_some_and(|(at, ..)| *at <= scene.now) {
+                let (_, age, batch) = replies.pop_front().unwrap();
+                for sent in batch.calls {
+                    let is_awaited = scene.answer(FIRST, sent.sequence).is_some();
+                    answered += u32::from(is_awaited && may_read(age, sent.time_left));
+                }
+                if batch.has_ping {
+                    scene.link.on_pong(scene.now, FIRST);
+                }
+            }
+            scene.submit_sized("a", BYTES as usize);
+        }
+        assert!(answered > capacity * 85 / 100, "{answered} of {capacity}");
+    }
 }
 
 #[test]
@@ -157,7 +244,7 @@ fn on_a_new_stream_only_the_connections_with_unanswered_calls_wait() {
     assert_eq!(scene.written(FIRST), [""; 0]);
     assert_eq!(scene.written(SECOND), ["b1"]);
     scene.actions();
-    assert_eq!(scene.link.on_answer(FIRST, 0), Some("a1"));
+    assert_eq!(scene.answer(FIRST, 0), Some("a1"));
     assert_eq!(scene.actions(), [Action::Close(FIRST), Action::Write(SECOND)]);
     assert_eq!(scene.written(SECOND), ["a2", "a3"]);
 }
@@ -171,7 +258,7 @@ fn unread_calls_move_to_the_next_stream_in_their_order() {
     scene.submit(&["b2", "a3"]);
     scene.open_second();
     assert_eq!(scene.written(SECOND), ["b1", "b2"]);
-    assert_eq!(scene.link.on_answer(FIRST, 0), Some("a1"));
+    assert_eq!(scene.answer(FIRST, 0), Some("a1"));
     assert_eq!(scene.written(SECOND), ["a2", "a3"]);
 }
 
@@ -185,9 +272,10 @@ fn the_number_and_the_size_of_waiting_calls_are_limited() {
     let expected = [Action::Fail("large", Lost::Busy), Action::Fail("last", Lost::Busy)];
     assert_eq!(scene.actions(), expected);
     scene.link.on_opened(scene.now, FIRST);
-    let batches = std::iter::from_fn(|| scene.link.take_batch(scene.now, FIRST));
-    let sizes: Vec<_> = batches.take(2).map(|batch| batch.calls.len()).collect();
-    assert_eq!(sizes, [1, BATCH_CALLS]);
+    assert_eq!(scene.written(FIRST), ["a"]);
+    assert_eq!(scene.link.room(), Room::Full);
+    scene.link.on_pong(scene.now, FIRST);
+    assert_eq!(scene.link.take_batch(scene.now, FIRST).unwrap().calls.len(), BATCH_CALLS);
 }
 
 #[test]
@@ -200,6 +288,6 @@ fn a_closed_link_fails_its_queue_and_awaits_its_answers() {
     scene.link.close();
     assert_eq!(scene.pass(PATIENCE), [Action::Fail("b", Lost::Unreachable(CellFault::NotListed))]);
     assert!(!scene.link.is_finished());
-    assert_eq!(scene.link.on_answer(FIRST, 0), Some("a"));
+    assert_eq!(scene.answer(FIRST, 0), Some("a"));
     assert!(scene.link.is_finished());
 }

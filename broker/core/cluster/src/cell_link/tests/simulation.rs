@@ -1,4 +1,4 @@
-//! One link in virtual time. Its streams are slow, break, freeze and drain, and its settings change.
+//! One link in virtual time. Its streams are slow, break, freeze and drain, its settings change, and its calls are withdrawn.
 //!
 //! `CELL_SEEDS=100000` runs more scenarios, and `CELL_SEED=17` only one.
 
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use posthorn_types::message::outcome::CellFault;
 
 use crate::cell_link::{
-    Action, Batch, Call, DEADLINE_RESOLUTION, Link, Lost, State, StreamId, may_read,
+    Action, Batch, Call, DEADLINE_RESOLUTION, Link, Lost, State, StreamId, TRANSIT_MAX, may_read,
 };
 
 const FAULTS_END: Duration = Duration::from_secs(40);
@@ -39,12 +39,13 @@ enum Event {
     Dialed(StreamId),
     HasRoom(StreamId),
     AtReceiver(StreamId, Batch<usize>),
-    Performed { stream: StreamId, sequence: u64, call: usize },
+    Performed(StreamId, Reply),
     AtSender { stream: StreamId, clock: Duration, reply: Reply },
 }
 
 enum Reply {
-    Answer { sequence: u64, call: usize },
+    Answer { sequence: u64, call: usize, is_rejected: bool },
+    Queued { sequence: u64 },
     Pong,
     Leaving,
     Stopped { first_unread: u64 },
@@ -69,7 +70,11 @@ struct Record {
     order_key: u64,
     submitted_at: Instant,
     deadline: Instant,
-    /// Its place among the calls that the other cell has read.
+    is_repeatable: bool,
+    is_withdrawn: bool,
+    /// The stream that has taken it last.
+    stream: Option<StreamId>,
+    /// The place of its first reading among those of all calls.
     read_as: Option<u64>,
     /// The other cell has found it too old.
     is_rejected: bool,
@@ -87,7 +92,7 @@ fn each_call_ends_once_in_time_in_order_and_with_a_true_outcome() {
         let run = std::panic::catch_unwind(|| World::new(seed).run());
         seen.extend(run.unwrap_or_else(|_| panic!("repeat it with CELL_SEED={seed}")));
     }
-    let all = ["answered", "busy", "read late", "sent again", "too old", "unknown", "unreachable"];
+    let all = ["answered", "busy", "repeated", "sent again", "too old", "unknown", "unreachable"];
     assert_eq!(seen, BTreeSet::from(all));
 }
 
@@ -144,9 +149,7 @@ impl World {
             Event::Dialed(id) => self.link.on_opened(self.now, id),
             Event::HasRoom(id) => self.write(id),
             Event::AtReceiver(id, batch) => self.receive(id, batch),
-            Event::Performed { stream, sequence, call } => {
-                self.reply(stream, Reply::Answer { sequence, call });
-            }
+            Event::Performed(stream, reply) => self.reply(stream, reply),
             Event::AtSender { stream, clock, reply } => {
                 self.link.on_heard(self.now, stream, clock);
                 self.on_reply(stream, &reply);
@@ -156,13 +159,15 @@ impl World {
 
     fn on_reply(&mut self, id: StreamId, reply: &Reply) {
         match *reply {
-            Reply::Answer { sequence, call } => {
-                if let Some(responder) = self.link.on_answer(id, sequence) {
-                    assert_eq!(responder, call, "a call got the answer of another");
-                    let is_rejected = self.calls[call].is_rejected;
-                    self.end(call, if is_rejected { Err(Lost::Busy) } else { Ok(()) });
+            Reply::Answer { sequence, call, is_rejected } => {
+                if let Some(answered) = self.link.on_answer(self.now, id, sequence) {
+                    assert_eq!(answered.responder, call, "a call got the answer of another");
+                    self.seen.extend(answered.is_repeated.then_some("repeated"));
+                    let lost = if answered.is_repeated { Lost::Unknown } else { Lost::Busy };
+                    self.end(call, if is_rejected { Err(lost) } else { Ok(()) });
                 }
             }
+            Reply::Queued { sequence } => self.link.on_queued(id, sequence),
             Reply::Pong => self.link.on_pong(self.now, id),
             Reply::Leaving => self.link.on_leaving(id),
             Reply::Stopped { first_unread } => {
@@ -204,16 +209,22 @@ impl World {
         let order_key = self.below(5);
         let number = self.calls.len();
         let submitted_at = self.now;
+        let is_repeatable = self.below(2) == 0;
         self.calls.push(Record {
             order_key,
             submitted_at,
             deadline,
+            is_repeatable,
+            is_withdrawn: false,
+            stream: None,
             read_as: None,
             is_rejected: false,
             outcome: None,
         });
         let bytes = self.index(40_000);
-        self.link.submit(Call { order_key, bytes, deadline, request: number, responder: number });
+        let call =
+            Call { order_key, bytes, deadline, is_repeatable, request: number, responder: number };
+        self.link.submit(self.now, call);
         if self.now < self.began_at + CALLS_END {
             let pause_ms = self.below(100);
             self.after(pause_ms, Event::Submit);
@@ -226,9 +237,9 @@ impl World {
         let open: Vec<_> = open.map(|(id, _)| *id).collect();
         let id = open.get(self.index(open.len().max(1))).copied();
         let until = self.now + Duration::from_millis(self.below(8000));
-        match (self.below(8), id) {
+        match (self.below(10), id) {
             (0, Some(id)) => self.reply(id, Reply::Broken),
-            (1, Some(id)) => self.pipe(id).reads_at = until.max(self.pipe(id).reads_at),
+            (1 | 7, Some(id)) => self.pipe(id).reads_at = until.max(self.pipe(id).reads_at),
             (2 | 3, Some(id)) => self.reply(id, Reply::Leaving),
             (4 | 5, Some(id)) if self.link.streams.contains_key(&id) => {
                 self.pipe(id).is_stopped = true;
@@ -236,12 +247,21 @@ impl World {
                 self.reply(id, Reply::Stopped { first_unread });
             }
             (6, _) => self.link.on_reconfigured(self.now),
+            (8, _) => self.withdraw(),
             _ => self.outage_until = until,
         }
         if self.now < self.began_at + FAULTS_END {
             let pause_ms = self.below(3000);
             self.after(pause_ms, Event::Fault);
         }
+    }
+
+    fn withdraw(&mut self) {
+        for record in &mut self.calls {
+            record.is_withdrawn = true;
+            record.deadline = record.deadline.min(self.now + TRANSIT_MAX);
+        }
+        self.link.withdraw(self.now);
     }
 
     fn write(&mut self, id: StreamId) {
@@ -252,8 +272,10 @@ impl World {
         let at = pipe.reads_at.max(now + Duration::from_millis(pipe.delay_ms));
         pipe.reads_at = at;
         for sent in &batch.calls {
-            assert_eq!(now + sent.time_left, self.calls[sent.request].deadline);
-            assert_eq!(self.calls[sent.request].outcome, None, "sent after its end");
+            let record = &mut self.calls[sent.request];
+            assert!(record.outcome.is_none() && !record.is_withdrawn, "sent after its end");
+            assert_eq!(now + sent.time_left, record.deadline);
+            record.stream = Some(id);
         }
         self.at(at, Event::AtReceiver(id, batch));
         let pause_ms = self.below(80);
@@ -270,18 +292,25 @@ impl World {
             self.pipe(id).first_unread = sent.sequence + 1;
             self.last_event += 1;
             let record = &mut self.calls[sent.request];
-            assert!(record.read_as.is_none() && !record.is_rejected, "read twice");
-            if may_read(self.now - sent_at, sent.time_left) {
-                record.read_as = Some(self.last_event);
-                self.seen.extend(record.outcome.map(|_| "read late"));
-            } else {
-                record.is_rejected = true;
+            let is_first = record.read_as.is_none() && !record.is_rejected;
+            assert!(is_first || record.is_repeatable, "read twice");
+            let is_rejected = !may_read(self.now - sent_at, sent.time_left);
+            if is_rejected {
+                record.is_rejected |= is_first;
                 self.seen.insert("too old");
+            } else {
+                assert_eq!((record.outcome, record.stream), (None, Some(id)), "read late");
+                record.read_as.get_or_insert(self.last_event);
             }
             // Some wait for their client.
-            let time_ms = if self.below(50) == 0 { self.below(6000) } else { self.below(5) };
-            let call = sent.request;
-            self.after(time_ms, Event::Performed { stream: id, sequence: sent.sequence, call });
+            let waits = !is_rejected && self.below(50) == 0;
+            let time_ms = self.below(if waits { 6000 } else { 5 });
+            let sequence = sent.sequence;
+            if waits {
+                self.after(time_ms / 2, Event::Performed(id, Reply::Queued { sequence }));
+            }
+            let answer = Reply::Answer { sequence, call: sent.request, is_rejected };
+            self.after(time_ms, Event::Performed(id, answer));
         }
         if batch.has_ping {
             self.reply(id, Reply::Pong);
@@ -321,13 +350,13 @@ impl World {
             if outcome != Err(Lost::Unknown) {
                 assert_eq!(record.read_as.is_some(), outcome.is_ok(), "{outcome:?} is not true");
             }
-            if let Some(read_as) = record.read_as {
+            if let Some(read_as) = record.read_as.filter(|_| !record.is_rejected) {
                 assert!(last_read.insert(record.order_key, read_as) < Some(read_as), "overtaken");
             }
             assert!(outcome.is_ok() || record.submitted_at < self.began_at + HEALED);
         }
         assert!(matches!(self.link.state(), State::Up { .. }));
-        assert_eq!([self.link.waiting(), self.link.bytes], [0, 0]);
+        assert_eq!([self.link.waiting(), self.link.bytes, self.link.queue.bytes()], [0; 3]);
         assert_eq!(self.pipes.values().filter(|pipe| !pipe.is_closed).count(), 1);
     }
 

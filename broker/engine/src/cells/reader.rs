@@ -1,0 +1,33 @@
+//! Reads the messages of a link, and notices their parts. A large message on a slow link would otherwise look like silence.
+
+use std::future::poll_fn;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use tonic::{Status, Streaming};
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+
+pub struct Reader<T> {
+    messages: Streaming<T>,
+    report_at: Instant,
+}
+
+impl<T> Reader<T> {
+    pub fn new(messages: Streaming<T>) -> Reader<T> {
+        Reader { messages, report_at: Instant::now() + REPORT_INTERVAL }
+    }
+
+    /// Calls `on_bytes` now and then while bytes arrive. Each frame of HTTP/2 wakes the task, and nothing else may do so regularly.
+    pub async fn message(&mut self, on_bytes: impl Fn(Instant)) -> Result<Option<T>, Status> {
+        let next = poll_fn(|context| {
+            let now = Instant::now();
+            if now >= self.report_at {
+                self.report_at = now + REPORT_INTERVAL;
+                on_bytes(now);
+            }
+            self.messages.poll_next_unpin(context)
+        });
+        next.await.transpose()
+    }
+}
