@@ -1,28 +1,14 @@
-//! Makes or lifts a ban in each cell that it is for, and closes the connections of a banned user.
-//!
-//! Two changes of one ban may reach the cells in different orders. So each call checks afterwards that its change holds in all cells
-//! or in none, and otherwise makes it again. The call that ends last sees all changes.
+//! Makes or lifts a ban in each cell that it is for, as its [`Agreement`] decides.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::future::{join, join_all};
-use posthorn_api_gateway::failures::FailureReason;
 use posthorn_base::ids;
-use posthorn_cluster::bans::Subject;
-use posthorn_engine::bans::{BanEffect, BanError, BanOrder};
+use posthorn_cluster::bans::agreement::{Agreement, Effect, Step};
+use posthorn_engine::bans::{BanError, BanOrder};
 use posthorn_engine::gateway::Gateway;
 use posthorn_types::ids::CellId;
-use posthorn_types::message::command::{Change, Command};
-use posthorn_types::message::outcome::{DeliverError, Reached};
-use posthorn_types::message::topic::{Audience, Topic};
-
-use crate::attempt::Attempt;
-use crate::target::{Extent, Target};
-
-/// How often a change is made while others undo it in some cells.
-const ROUNDS_MAX: usize = 5;
-/// The pause before the next round is random, and at most this many times as long as the last.
-const PAUSE_FACTOR_MAX: u32 = 2;
+use posthorn_types::message::outcome::DeliverError;
 
 /// Fails unless every cell has confirmed it. Without `only`, the stage's setting `cells` names them.
 pub(super) async fn perform(
@@ -30,7 +16,7 @@ pub(super) async fn perform(
     order: &BanOrder,
     only: Option<CellId>,
     deadline: Instant,
-) -> Result<BanEffect, BanError> {
+) -> Result<Effect, BanError> {
     let cells = &gateway.cells;
     let others = match only {
         Some(cell) if cell != cells.own() => return order.send(cells, cell, deadline).await,
@@ -40,21 +26,23 @@ pub(super) async fn perform(
     if others.is_empty() {
         return perform_here(gateway, order, deadline).await;
     }
-    let check = BanOrder { is_check: true, ..order.clone() };
-    let mut total = BanEffect::default();
-    for _ in 0..ROUNDS_MAX {
-        let began_at = Instant::now();
-        for effect in perform_everywhere(gateway, order, &others, deadline).await? {
-            total.closed += effect.closed;
-            total.existed |= effect.existed;
+    let mut order = order.clone();
+    let mut agreement = Agreement::default();
+    let mut changed_at = Instant::now();
+    loop {
+        let answers = perform_everywhere(gateway, &order, &others, deadline).await?;
+        let [random] = ids::random();
+        match agreement.on_answers(&answers, changed_at.elapsed(), random) {
+            Step::Check => order.is_check = true,
+            Step::Repeat(pause) => {
+                tokio::time::sleep(pause).await;
+                order.is_check = false;
+                changed_at = Instant::now();
+            }
+            Step::Agreed(effect) => return Ok(effect),
+            Step::GiveUp => return Err(DeliverError::Unknown.into()),
         }
-        let checks = perform_everywhere(gateway, &check, &others, deadline).await?;
-        if checks.iter().all(|own| own.holds == checks[0].holds) {
-            return Ok(total);
-        }
-        tokio::time::sleep(random_part_of(began_at.elapsed() * PAUSE_FACTOR_MAX)).await;
     }
-    Err(DeliverError::Unknown.into())
 }
 
 async fn perform_everywhere(
@@ -62,7 +50,7 @@ async fn perform_everywhere(
     order: &BanOrder,
     others: &[CellId],
     deadline: Instant,
-) -> Result<Vec<BanEffect>, BanError> {
+) -> Result<Vec<Effect>, BanError> {
     let cells = &gateway.cells;
     let others = join_all(others.iter().map(|cell| order.send(cells, *cell, deadline)));
     let (own, others) = join(perform_here(gateway, order, deadline), others).await;
@@ -73,40 +61,10 @@ async fn perform_everywhere(
     [own].into_iter().chain(others).collect()
 }
 
-fn random_part_of(duration: Duration) -> Duration {
-    let [part] = ids::random();
-    duration * u32::from(part) / u32::from(u8::MAX)
-}
-
 pub(super) async fn perform_here(
     gateway: &Gateway,
     order: &BanOrder,
     deadline: Instant,
-) -> Result<BanEffect, BanError> {
-    let BanOrder { key, ban, idempotency_key, attempt, is_check } = order.clone();
-    if is_check {
-        let holds = gateway.bans.holds(&key, ban.as_ref().map(|(ban, _)| ban));
-        return Ok(BanEffect { holds, ..BanEffect::default() });
-    }
-    let Some((ban, frame)) = ban else {
-        return Ok(BanEffect { existed: gateway.bans.lift(key).await?, ..BanEffect::default() });
-    };
-    let principal = ban.made_by.clone();
-    let closed = gateway.bans.impose(key.clone(), ban, &frame).await;
-    if closed == Err(BanError::Full)
-        && let Some(stage) = gateway.stages().named(&key.api, &key.stage)
-    {
-        let error = format!("principal `{principal}` could not ban: {}", key.subject);
-        stage.on_failure(None, FailureReason::TooManyBans, &error);
-    }
-    let mut closed = closed?;
-    if let Subject::Tokens(user) | Subject::User(user) = key.subject {
-        let topic = Topic { api: key.api, stage: key.stage, audience: Audience::User(user) };
-        let extent = Extent::ThisCell;
-        let target = Target::Audience { topic, except: [].into(), filter: None, extent };
-        let attempt = Attempt { key: idempotency_key, number: attempt, deadline };
-        let reached = attempt.call(gateway, target, Command::Change(Change::Close(frame))).await;
-        closed = reached.and_then(Reached::whole)?.accepted;
-    }
-    Ok(BanEffect { closed, ..BanEffect::default() })
+) -> Result<Effect, BanError> {
+    gateway.bans.perform(order, deadline).await
 }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use posthorn_auth::principal::Verb;
 use posthorn_base::clock::epoch_ms;
-use posthorn_cluster::bans::{Ban, BanKey, NEVER, Subject};
+use posthorn_cluster::bans::{Ban, BanKey, NEVER, SKEW_MAX_S, Subject};
 use posthorn_config::node::ApiSettings;
-use posthorn_engine::bans::{BLOCKED_CODE, BanError, BanOrder};
+use posthorn_engine::bans::{BanError, BanOrder};
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1::ban_service_server::BanService;
 use posthorn_proto::v1::{
@@ -30,7 +30,6 @@ use crate::grpc_service::grpc_service;
 use crate::grpc_status::{ApiError, BadRequest};
 use crate::target::cell_of;
 
-const REVOKED_CODE: u16 = 4401;
 /// The time for a ban whose caller does not wait as long.
 const COMPLETION_TIME: Duration = Duration::from_secs(60);
 /// As much as the directory stores.
@@ -40,8 +39,6 @@ const NOTE_BYTES_MAX: usize = 256;
 const PAGE_SIZE: usize = 400;
 /// A later time is probably in milliseconds.
 const AHEAD_MAX_S: u64 = 100 * 365 * 24 * 3600;
-/// How far an issuer's clock may be ahead.
-const SKEW_MAX_S: u64 = 600;
 
 pub(super) struct Bans {
     gateway: Arc<Gateway>,
@@ -103,8 +100,7 @@ impl Bans {
             _ => return Err(invalid("issued_before_s: is in the future, or not in seconds")),
         };
         let ban = Ban { issued_before_s, ..call.ban(&end, &asked.note)? };
-        let default = CloseFrame { code: REVOKED_CODE, reason: "Token revoked".into() };
-        let frame = frame_of(asked.close_code, &asked.close_reason, default)?;
+        let frame = frame_of(asked.close_code, &asked.close_reason, key.subject.default_frame())?;
         let closed = self.impose(&call, call.order(key, Some((ban, frame))), audit).await?;
         if asked.issued_before_s == 0 {
             let left_ms = (issued_before_s * 1000).saturating_sub(epoch_ms());
@@ -141,8 +137,7 @@ impl Bans {
             None => End::Never,
         };
         let ban = call.ban(&end, &asked.note)?;
-        let default = CloseFrame { code: BLOCKED_CODE, reason: "Blocked".into() };
-        let frame = frame_of(asked.close_code, &asked.close_reason, default)?;
+        let frame = frame_of(asked.close_code, &asked.close_reason, key.subject.default_frame())?;
         let closed = self.impose(&call, call.order(key, Some((ban, frame))), audit).await?;
         Ok(Response::new(BlockClientsResponse {
             closed,
@@ -267,7 +262,7 @@ impl Bans {
         let gateway = self.gateway.clone();
         let only = call.only;
         let deadline = call.attempt.deadline.max(Instant::now() + COMPLETION_TIME);
-        // It outlives its call. Otherwise a short deadline would leave a ban whose connections stay open.
+        // It outlives its call. Otherwise a short deadline could leave the ban in only some cells.
         let task = tokio::spawn(async move {
             let effect =
                 until(deadline, ban_orders::perform(&gateway, &order, only, deadline)).await;
@@ -318,6 +313,7 @@ impl Call {
             made_at_s: self.now_s,
             made_by: self.caller.name().into(),
             note: note.into(),
+            close: None,
         })
     }
 }

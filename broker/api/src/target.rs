@@ -45,7 +45,6 @@ pub(super) enum Target {
 pub(super) enum Extent {
     /// As the stage's setting `cells` says.
     OfStage,
-    ThisCell,
     /// The call names one connection. The filter has that condition, too.
     OfConnection(ConnectionId),
 }

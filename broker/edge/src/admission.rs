@@ -17,9 +17,11 @@ use arc_swap::ArcSwap;
 use metrics::Gauge;
 use parking_lot::Mutex;
 use posthorn_api_gateway::proxies::Proxies;
-use posthorn_auth::throttle::{Throttle, TokenBucket};
+use posthorn_auth::throttle::{Sender, SharedBucket, Throttle};
 use posthorn_config::node::EdgeSettings;
+use posthorn_routing::auth::throttles::sender_id;
 use posthorn_runtime::telemetry::Refused;
+use posthorn_types::network::Network;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
@@ -51,7 +53,7 @@ pub(super) struct Admission {
     /// The clients' share of the process's open files.
     files_max: u64,
     limits: ArcSwap<Limits>,
-    connects: Mutex<TokenBucket>,
+    connects: Mutex<SharedBucket>,
     /// Sockets without any permit that are closed gracefully. Closing one at once, with its request unread, may discard the
     /// response.
     seen_out: Arc<Semaphore>,
@@ -94,7 +96,7 @@ impl Admission {
             gauge,
             files_max,
             limits: ArcSwap::from_pointee(Limits::new(settings, &files)),
-            connects: Mutex::new(TokenBucket::new(Instant::now())),
+            connects: Mutex::new(SharedBucket::new(Instant::now())),
             seen_out: Arc::new(Semaphore::new(Files::seen_out_max(files_max) as usize)),
         };
         admission.limit_pools(settings, &files);
@@ -139,30 +141,16 @@ impl Admission {
         }
     }
 
-    /// Applies the limits to a client whose request was read.
-    pub(super) fn admit(
-        &self,
-        permits: &mut Permits,
-        client: IpAddr,
-        is_returning: bool,
-    ) -> Result<(), Refused> {
-        if is_returning {
-            self.admit_exempt(permits, client)
-        } else {
-            self.admit_new(permits, client)
-        }
-    }
-
     /// The rate comes last, so that a client rejected for another reason does not use it up.
-    fn admit_new(&self, permits: &mut Permits, client: IpAddr) -> Result<(), Refused> {
-        permits.exceeded.map_or(Ok(()), Err)?;
-        permits.attribute(client)?;
+    pub(super) fn admit_new(&self, permits: &mut Permits, client: IpAddr) -> Result<(), Refused> {
+        permits.attribute_new(client)?;
         let limits = self.limits.load();
         if limits.memory.as_ref().is_some_and(Memory::is_short) {
             return Err(Refused::Memory);
         }
         let Some(throttle) = limits.rate else { return Ok(()) };
-        self.connects.lock().take(Instant::now(), throttle).map_err(|_| Refused::TooFast)
+        let sender = Sender { client: Some(sender_id(&Network::of_client(client))), api: None };
+        self.connects.lock().take(Instant::now(), throttle, sender).map_err(|_| Refused::TooFast)
     }
 
     /// Makes room for a returning client or an API call. It fails only for lack of files or of overflow permits.

@@ -5,6 +5,7 @@
 //! its `$connect` handler.
 
 use std::future::Future;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,9 +13,11 @@ use std::time::Instant;
 use futures_util::FutureExt as _;
 use posthorn_api_gateway::address::{SHARED_STAGE, without_default_port, without_port};
 use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_api_gateway::failures::FailureReason;
 use posthorn_base::clock::epoch_ms;
 use posthorn_base::ids::request;
 use posthorn_engine::backends::connect_answer::ConnectAnswer;
+use posthorn_engine::bans::Token;
 use posthorn_engine::delivery::Joining;
 use posthorn_engine::gateway::handshakes::AuthorizedClient;
 use posthorn_engine::gateway::handshakes::{Admission, Admitted};
@@ -81,7 +84,7 @@ struct Opening<S> {
     key: String,
     agreement: Option<Agreement>,
     /// None once `$connect` has been called.
-    parts: Option<(HandshakeParts, Joining)>,
+    parts: Option<(HandshakeParts, Joining, Token)>,
     /// The request to the directory or the backend that is in progress.
     asked: Option<Pin<Box<dyn Future<Output = Event> + Send>>>,
     answer: Option<Box<ConnectAnswer>>,
@@ -129,7 +132,7 @@ where
         return reply.send(&mut stream).map(|()| None).await;
     }
     let returns_to = hub.as_ref().filter(|_| Returning::is_request(&head));
-    let placed = edge.admission.admit(&mut permits, client.ip, returns_to.is_some());
+    let placed = apply_limits(edge, &head, client.ip, hub.as_deref(), &mut permits);
     if let Some(hub) = returns_to {
         let socket = ClientSocket { permits, stream, early };
         let returned = accept_returning(edge, socket, head, client, hub, placed);
@@ -142,9 +145,8 @@ where
     let (Admitted { stage, owner }, mut info, options) = match admitted {
         Ok(admitted) => admitted,
         Err((label, reply)) => {
-            return refuse(edge, &mut stream, label, adapt(events.as_ref(), reply))
-                .map(|()| None)
-                .await;
+            let reply = adapt(events.as_ref(), reply);
+            return refuse(edge, &mut stream, label, reply).map(|()| None).await;
         }
     };
     let mut parts = parts(head.clone(), client);
@@ -161,14 +163,17 @@ where
             return None;
         }
     };
-    let client = match authorized {
-        Ok(accepted) => apply_credentials(accepted, &mut machine, &mut info, &mut parts),
+    let (accepted, token) = match authorized {
+        Ok(accepted) => accepted,
         Err(rejection) => {
+            // The client may take its time to read the response.
+            drop(permits.stage.take());
             handshake_span::end_rejected(span, &rejection.refusal);
             let reply = adapt(events.as_ref(), Reply::rejection(&rejection, &info));
             return refuse(edge, &mut stream, rejection.refusal.label, reply).map(|()| None).await;
         }
     };
+    let client = apply_credentials(accepted, &mut machine, &mut info, &mut parts);
     let request = AuthorizedClient { hub_client: client, options, groups: &parts.groups };
     let joining = edge.gateway.handshakes.begin(info, owner, &stage, request);
     let opening = Opening {
@@ -176,7 +181,7 @@ where
         guard: ConnectionGuard::new(machine, edge.gateway.clone(), joining.handle.clone()),
         client: Some((stream, permits)),
         early,
-        parts: Some((parts, joining)),
+        parts: Some((parts, joining, token)),
         stage,
         is_of_hub: hub.is_some(),
         events,
@@ -187,6 +192,33 @@ where
         span,
     };
     Some(Accepted::New(Box::new(opening)))
+}
+
+/// Applies the listener's limits to a client whose request was read, and shows it to operators.
+fn apply_limits(
+    edge: &Edge,
+    head: &Head,
+    address: IpAddr,
+    hub: Option<&str>,
+    permits: &mut Permits,
+) -> Result<(), Refused> {
+    let handshakes = &edge.gateway.handshakes;
+    let stage = handshakes.find_stage(&head.host, &head.path, hub, head.kind != Kind::WebSocket);
+    let stage = stage.inspect(|stage| handshakes.count(stage, address));
+    if hub.is_some() && Returning::is_request(head) {
+        return edge.admission.admit_exempt(permits, address);
+    }
+    let Some(stage) = stage else { return edge.admission.admit_new(permits, address) };
+    if handshakes.check_address(&stage, address).is_err() {
+        // Its authorization fails, so it must not use up the rate of others.
+        return permits.attribute_new(address);
+    }
+    let admitted = edge.admission.admit_new(permits, address);
+    if admitted == Err(Refused::TooFast) {
+        let error = format!("`edge.connects_per_s_max` is exceeded: from {address}");
+        stage.on_failure(Some("$connect"), FailureReason::Throttled, &error);
+    }
+    admitted
 }
 
 /// Gives a new connection what its credentials say. Returns the part that is for hubs.
@@ -431,9 +463,10 @@ where
                 self.asked = Some(Box::pin(async { Event::Registered(registered.await) }));
             }
             Action::CallConnect => {
-                let Some((parts, joining)) = self.parts.take() else { return };
+                let Some((parts, joining, token)) = self.parts.take() else { return };
                 let stage = self.stage.clone();
-                let answered = self.guard.gateway.handshakes.call_connect(stage, joining, parts);
+                let answered =
+                    self.guard.gateway.handshakes.call_connect(stage, joining, parts, token);
                 self.asked = Some(Box::pin(async { Event::Answered(Box::new(answered.await)) }));
             }
             Action::Refuse { status } => self.refuse(status).await,

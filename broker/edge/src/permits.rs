@@ -44,6 +44,12 @@ pub(super) struct Reservation {
 }
 
 impl Permits {
+    /// Like [`Permits::attribute`], but an overflow permit is not enough for a new client.
+    pub(super) fn attribute_new(&mut self, address: IpAddr) -> Result<(), Refused> {
+        self.exceeded.map_or(Ok(()), Err)?;
+        self.attribute(address)
+    }
+
     /// Assigns the permits to the client's address, if only that of its proxy was known.
     pub(super) fn attribute(&mut self, address: IpAddr) -> Result<(), Refused> {
         self.socket.as_mut().map_or(Ok(()), |socket| socket.attribute(address))?;

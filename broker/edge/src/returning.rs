@@ -5,6 +5,7 @@
 use std::net::IpAddr;
 
 use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_api_gateway::failures::FailureReason;
 use posthorn_auth::scope::Scope;
 use posthorn_engine::gateway::Gateway;
 use posthorn_fabric::PeerStream;
@@ -86,7 +87,14 @@ impl Returning {
         stage.clients.check_origin(parts).map_err(Rejected::ByPolicy)?;
         let (id, token) = hubs::recovery_of(&parts.query).ok_or(Rejected::ForGood)?;
         let connection = id.parse().map_err(|_| Rejected::ForGood)?;
-        gateway.bans.check().of_address(stage, address).map_err(Rejected::ByPolicy)?;
+        if let Err(refusal) = gateway.handshakes.check_address(stage, address) {
+            let details = refusal.reason.as_deref().unwrap_or_default();
+            stage.on_failure(Some("$connect"), FailureReason::Banned, details);
+            // A client that has missed its Close frame still gets it.
+            let is_closed = matches!(gateway.returning.final_close(&token), Ok(Some(_)));
+            self.token = Some(token);
+            return Err(if is_closed { Rejected::ForGood } else { Rejected::ByPolicy(refusal) });
+        }
         // Its token may be signed with another cluster's ID, so it would look forged.
         if let Some(remote) = gateway.cells.remote(connection) {
             info!(%connection, cell = %remote.cell(), "rejected a returning client of another cell");
@@ -100,7 +108,7 @@ impl Returning {
             Rejected::ForGood
         })?;
         if self.signature == Signature::Unverified {
-            policy.check_rate().map_err(Rejected::ByPolicy)?;
+            policy.check_rate(address).map_err(Rejected::ByPolicy)?;
         }
         (self.connection, self.token) = (connection, Some(token));
         Ok(Scope::everyone().within_stage(stage.api_id.clone(), stage.name.clone()))

@@ -86,6 +86,7 @@ const CONNECTIONS: Column =
     Column { head: "CONNECTIONS", cell: |row| row.connections.to_string().into() };
 const RECEIVED: Column =
     Column { head: "RECEIVED/S", cell: |row| rate(row.messages_received_per_s) };
+const HANDSHAKES: Column = Column { head: "HANDSHAKES/S", cell: |row| rate(row.handshakes_per_s) };
 const SENT: Column = Column { head: "SENT/S", cell: |row| rate(row.messages_sent_per_s) };
 const PUBLISHES: Column = Column { head: "PUBLISHES/S", ..RECEIVED };
 const DELIVERIES: Column = Column { head: "DELIVERIES/S", ..SENT };
@@ -161,7 +162,8 @@ impl TopArguments {
     fn columns(&self) -> Vec<Column> {
         let names: &[Column] = match self.kind {
             Kind::Connections => &[API, STAGE, CONNECTION, ADDRESS, USER],
-            Kind::Users | Kind::Addresses => &[CONNECTIONS, API, STAGE, CONNECTION, ADDRESS, USER],
+            Kind::Addresses => &[CONNECTIONS, HANDSHAKES, API, STAGE, CONNECTION, ADDRESS, USER],
+            Kind::Users => &[CONNECTIONS, API, STAGE, CONNECTION, ADDRESS, USER],
             Kind::Groups if self.by == Order::Backlog => {
                 return vec![BACKLOG, CONNECTIONS, API, STAGE, CONNECTION, GROUP];
             }
@@ -189,6 +191,7 @@ fn json_line(at_ms: u64, row: &Busy) -> String {
         "bytes_received_per_s": rounded(row.bytes_received_per_s),
         "messages_sent_per_s": rounded(row.messages_sent_per_s),
         "bytes_sent_per_s": rounded(row.bytes_sent_per_s),
+        "handshakes_per_s": rounded(row.handshakes_per_s),
         "backlog_bytes": row.backlog_bytes,
     });
     print::json_line(&row)

@@ -18,6 +18,20 @@ pub(super) const BUGS: &[Mutant] = &[
         caught_by: Test::Simulation,
     },
     Mutant {
+        name: "ban-only-the-user-from-connect",
+        file: "broker/core/src/delivery/commands/joining.rs",
+        old: "self.commands.local.registry.on_renamed(handle);",
+        new: "if false { self.commands.local.registry.on_renamed(handle); }",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "close-for-a-ban-only-on-request",
+        file: "broker/core/src/delivery/mod.rs",
+        old: "self.bans.review();",
+        new: "if false { self.bans.review(); }",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
         name: "use-only-the-direct-link",
         file: "broker/core/cluster/src/paths.rs",
         old: "let asks = unanswered >= UNANSWERED_MAX;",

@@ -12,15 +12,18 @@ use crate::chance::Chance;
 
 /// Combinations with known bugs. A seed selects none of them, unless [`Choices`] allow it.
 pub const KNOWN_BUGS: &[&[Feature]] = &[
-    // A ban misses connections that `$connect` has renamed.
-    &[Renames, Revocations],
-    &[Renames, Blocks],
-    // A block can lose the last message and the close code.
-    &[ReliableClients, Blocks],
     // After a gap between cells, histories are emptied or reordered, and calls arrive late.
     &[AllCells, CutCellLink],
     &[AllCells, ResetCellLink],
     &[AllCells, Freeze],
+];
+
+/// Until its last node is upgraded, a cluster bans like release 0.6. That misses renamed users, and
+/// a block can lose the last message.
+const BUGS_OF_LAST_RELEASE: &[&[Feature]] = &[
+    &[Renames, Revocations, LastRelease],
+    &[Renames, Blocks, LastRelease],
+    &[ReliableClients, Blocks, LastRelease],
 ];
 
 pub const USERS: [&str; 4] = ["ann", "ben", "cat", "dan"];
@@ -285,7 +288,7 @@ fn select(chance: &mut Chance, choices: &Choices) -> BTreeSet<Feature> {
             features.retain(|one| one.fits(topology));
         }
     }
-    for bug in KNOWN_BUGS {
+    for bug in KNOWN_BUGS.iter().chain(BUGS_OF_LAST_RELEASE) {
         if !choices.known_bugs && bug.iter().all(|one| features.contains(one)) {
             let spare = if bug[0] == ReliableClients { &bug[1..] } else { bug };
             features.remove(&chance.pick(spare));

@@ -1,5 +1,9 @@
 //! Revoked tokens and blocked clients stay out at every node. The audit log shows each such call, and operators can be limited to an API.
 
+mod closes;
+mod credentials;
+mod floods;
+
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::cluster::Cluster;

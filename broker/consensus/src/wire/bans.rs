@@ -1,9 +1,10 @@
 //! Bans, in the log and in snapshots.
 
-use posthorn_cluster::bans::{Ban, BanKey};
+use posthorn_cluster::bans::{Ban, BanClose, BanKey};
 use posthorn_cluster::directory::BanChange;
 use posthorn_proto::cluster::v1 as proto;
 use posthorn_proto::cluster::v1::change_bans::Change;
+use posthorn_types::connection::CloseFrame;
 
 use crate::wire::{Wire, WireError, required};
 
@@ -40,13 +41,29 @@ impl Wire for (BanKey, Ban) {
             made_at_s: ban.made_at_s,
             made_by: ban.made_by.to_string(),
             note: ban.note.to_string(),
+            id: ban.close.as_ref().map_or(0, |close| close.id),
+            close: ban.close.as_ref().map(|BanClose { frame, .. }| proto::CloseCommand {
+                code: frame.code.into(),
+                reason: frame.reason.to_string(),
+            }),
         }
     }
 
     fn from_message(message: proto::StoredBan) -> Result<(BanKey, Ban), WireError> {
-        let proto::StoredBan { key, until_s, issued_before_s, made_at_s, made_by, note } = message;
-        let ban =
-            Ban { until_s, issued_before_s, made_at_s, made_by: made_by.into(), note: note.into() };
+        let proto::StoredBan { key, until_s, issued_before_s, made_at_s, made_by, note, close, id } =
+            message;
+        let close = close.map(|proto::CloseCommand { code, reason }| BanClose {
+            id,
+            frame: CloseFrame { code: code as u16, reason: reason.into() },
+        });
+        let ban = Ban {
+            until_s,
+            issued_before_s,
+            made_at_s,
+            made_by: made_by.into(),
+            note: note.into(),
+            close,
+        };
         Ok((required::<Self, _>("key", key)?, ban))
     }
 }

@@ -5,6 +5,7 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use posthorn_cluster::bans::{Identity, Token};
 use posthorn_types::connection::message::Splice;
 use posthorn_types::connection::outbox;
 use posthorn_types::connection_info::ConnectionInfo;
@@ -43,6 +44,8 @@ pub struct Profile {
     pub events: u64,
     /// Whether those who watch its groups see the connection.
     pub is_visible: bool,
+    /// Its handshake has passed the last check for bans.
+    is_admitted: bool,
     /// The connection has ended, and joins no more topics.
     has_left: bool,
     /// It has left some topic.
@@ -59,6 +62,8 @@ struct Labels {
     user: Option<Box<str>>,
     groups: BTreeSet<Arc<str>>,
     tags: Tags,
+    /// The stamps of the bans that the connection was admitted under.
+    stamps: Box<[u64]>,
     /// The names of the tags and claims that others see in lists of who is online.
     shown: Option<Arc<Vec<String>>>,
     follows: Option<Box<Follows>>,
@@ -88,6 +93,8 @@ pub struct Client {
     pub subscriptions: BTreeSet<Arc<str>>,
     /// Set if the connection ends with its token.
     pub login: Option<Login>,
+    /// Its latest credential, for revocations.
+    pub token: Token,
     pub consents: Consents,
     /// Whether it has asked to be told its first position in each history.
     pub shows_joins: bool,
@@ -134,6 +141,11 @@ pub struct CopiedProfile {
     sends: BTreeSet<Arc<str>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     shown: Option<Arc<Vec<String>>>,
+    /// 0 for a token without a time of issue.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    issued_at_s: Option<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    stamps: Vec<u64>,
 }
 
 impl Profile {
@@ -144,6 +156,7 @@ impl Profile {
             // The first event is `$connect`.
             events: 1,
             is_visible: false,
+            is_admitted: false,
             has_left: false,
             has_left_any: false,
             may_have_follows: false,
@@ -281,6 +294,33 @@ impl Profile {
     pub fn user<'p>(&'p self, info: &'p ConnectionInfo) -> Option<&'p str> {
         let user = self.labels.as_ref().and_then(|labels| labels.user.as_deref());
         user.or_else(|| info.user_id()).filter(|user| !user.is_empty())
+    }
+
+    pub fn identity<'p>(&'p self, info: &'p ConnectionInfo) -> Identity<'p> {
+        let renamed = self.user(info).filter(|user| Some(*user) != info.user_id());
+        Identity {
+            api: &info.endpoint.api_id,
+            stage: &info.endpoint.stage,
+            address: info.source_ip,
+            users: [info.user_id(), renamed],
+            token: self.client().map_or(Token::Absent, |client| client.token),
+            admitted_under: self.is_admitted.then(|| self.stamps()),
+        }
+    }
+
+    /// Only a client of a hub can refresh or resume, so no other keeps its token.
+    pub fn admit(&mut self, token: Token, stamps: Box<[u64]>) {
+        self.is_admitted = true;
+        if let Some(client) = self.client_mut() {
+            client.token = token;
+        }
+        if !stamps.is_empty() {
+            self.labels_mut().stamps = stamps;
+        }
+    }
+
+    fn stamps(&self) -> &[u64] {
+        self.labels.as_ref().map_or(&[], |labels| &labels.stamps)
     }
 
     pub fn groups(&self) -> &BTreeSet<Arc<str>> {
@@ -453,6 +493,8 @@ impl Profile {
         self.may_have_follows = copied.follows.is_some();
         self.labels_mut().follows = copied.follows.map(|follows| Box::new(follows.into()));
         self.labels_mut().shown = copied.shown;
+        self.labels_mut().stamps = copied.stamps.into();
+        self.is_admitted = true;
         self.events = copied.events;
         let unanswered = self.unanswered_mut().map(mem::take).unwrap_or_default();
         self.client = Some(Box::new(Client {
@@ -467,6 +509,7 @@ impl Profile {
             group_states: copied.group_states,
             subscriptions: copied.subscriptions,
             login: copied.login,
+            token: copied.issued_at_s.map_or(Token::Absent, Token::IssuedAt),
             consents: Consents::copied(copied.consents, copied.assigned, copied.sends),
             is_extended: copied.is_extended,
             shows_joins: copied.shows_joins,
@@ -515,6 +558,12 @@ impl Replicated for Profile {
             assigned: client.consents.assigned.clone(),
             sends: client.consents.sends.clone(),
             shown: self.labels.as_ref().and_then(|labels| labels.shown.clone()),
+            issued_at_s: match client.token {
+                Token::Absent => None,
+                Token::Undated => Some(0),
+                Token::IssuedAt(at_s) => Some(at_s),
+            },
+            stamps: self.stamps().to_vec(),
         };
         // Texts, numbers and sets of them can always be serialized.
         serde_json::to_vec(&copied).unwrap_or_default().into()
@@ -537,56 +586,4 @@ impl CopiedProfile {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The encoding of release 0.2. It must stay readable, so a new field needs a default.
-    const FULL: &str = concat!(
-        r#"{"user":"ada","groups":["lobby"],"tags":{"plan":"pro"},"#,
-        r#""subprotocol":"json.reliable.webpubsub.azure.v1","reconnection_token":"token","#,
-        r#""permissions":{"join_leave":{"all":true,"patterns":[],"exceptions":["staff"]},"#,
-        r#""send":{"all":false,"patterns":[{"parts":["AnyWithoutDot",{"Exactly":"."},"One","Any"],"#,
-        r#""ignores_case":false}],"exceptions":[]}},"#,
-        r#""acks":{"ranges":[{"start":3,"end":4}],"count":2},"connection_state":"state","#,
-        r#""group_states":{"by_group":{"hall":{"texts":null,"updated_at_ms":5},"#,
-        r#""lobby":{"texts":{"mood":"fine"},"updated_at_ms":6}},"updated_at_ms":6},"#,
-        r#""subscriptions":["hall"],"events":7}"#,
-    );
-    const EMPTY: &str = concat!(
-        r#"{"user":null,"groups":[],"tags":null,"subprotocol":"","reconnection_token":null,"#,
-        r#""permissions":{"join_leave":{"all":false,"patterns":[],"exceptions":[]},"#,
-        r#""send":{"all":false,"patterns":[],"exceptions":[]}},"acks":{"ranges":[],"count":0},"#,
-        r#""connection_state":null,"group_states":{"by_group":{},"updated_at_ms":0},"#,
-        r#""subscriptions":[],"events":0}"#,
-    );
-    /// The fields that release 0.3 has added.
-    const SINCE_0_3: &str = concat!(
-        r#","principal":"backend","follows":{"topics":["#,
-        r#"[5,{"audience":{"Group":"lobby"},"start":{"After":"7.AAAAAAAAAAUAAAAAAAAAAQ"},"has_begun":true}],"#,
-        r#"[6,{"audience":{"User":"ada"},"start":{"Last":3},"has_begun":false}]],"#,
-        r#""wish":{"after":["7.AAAAAAAAAAUAAAAAAAAAAQ"],"last":2}}}"#,
-    );
-
-    #[test]
-    fn copies_are_written_in_the_released_encoding() {
-        let with_histories = format!("{}{SINCE_0_3}", EMPTY.strip_suffix('}').unwrap());
-        for text in [FULL, EMPTY, &with_histories] {
-            let state: CopiedProfile = serde_json::from_str(text).unwrap();
-            assert_eq!(serde_json::to_string(&state).unwrap(), text);
-        }
-    }
-
-    #[test]
-    fn copies_in_the_released_encoding_keep_their_meaning() {
-        use posthorn_types::message::permissions::Permission::{JoinLeaveGroup, SendToGroup};
-
-        let state: CopiedProfile = serde_json::from_str(FULL).unwrap();
-        let may_join = |group| state.permissions.allows(JoinLeaveGroup, group);
-        assert_eq!(["lobby", "staff"].map(may_join), [true, false]);
-        let may_send = |group| state.permissions.allows(SendToGroup, group);
-        assert_eq!(["a.b.c", "a."].map(may_send), [true, false]);
-        assert_eq!([2, 3, 4, 5].map(|id| state.acks.contains(id)), [false, true, true, false]);
-        assert_eq!(state.group_states.get("lobby").unwrap().updated_at_ms, 6);
-        assert_eq!(state.tags.unwrap().get("plan"), Some("pro"));
-    }
-}
+mod tests;

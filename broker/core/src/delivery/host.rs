@@ -50,6 +50,9 @@ pub trait Host: Sized + Send + Sync + 'static {
     /// The clock for leases.
     fn boot_time(&self) -> BootTime;
 
+    /// Seconds since 1970, for the ends of bans.
+    fn epoch_s(&self) -> u64;
+
     fn after(&self, delay: Duration, then: impl FnOnce() + Send + 'static);
 
     /// Continues a long piece of work on any thread, after sockets, timers and the tasks that were woken so far have had a turn.

@@ -11,6 +11,7 @@
 //! | `partitions` | stores histories, as their primary or standby |
 //! | `publish` | sends a command to all members of a topic |
 //! | `posts` | sends a command to one connection |
+//! | `bans` | closes banned connections, and confirms that all nodes have |
 //! | `commands` | opens and changes this node's connections |
 //! | `standby` | copies connections to other nodes, and takes them over |
 //! | `absences` | decides from when a client's time to return counts |
@@ -26,6 +27,7 @@
 //! publish, the copies, the members, a session, the log of broadcasts, the queue of records.
 
 mod absences;
+mod bans;
 mod commands;
 mod finished;
 pub mod group_query;
@@ -46,12 +48,16 @@ pub mod watches;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use posthorn_cluster::bans::BanKey;
 use posthorn_session::messages::budget::Budget;
 use posthorn_types::ids::NodeRun;
+use posthorn_types::message::outcome::DeliverError;
 
 pub use crate::delivery::absences::Absences;
+pub use crate::delivery::bans::Enforcer;
+use crate::delivery::bans::confirmation::{Confirmation, Round};
 pub use crate::delivery::commands::{Commands, client_joins, joining};
 pub use crate::delivery::finished::calls::FinishedCalls;
 pub use crate::delivery::finished::closes::{FinalClose, FinalCloses, StillFetching};
@@ -114,6 +120,7 @@ pub struct Delivery<H: Host> {
     pub leaving: Arc<Leaving<H>>,
     pub successors: Arc<Successors<H>>,
     pub commands: Arc<Commands<H>>,
+    pub bans: Arc<Enforcer<H>>,
     pub posts: Arc<Posts<H>>,
     pub publisher: Arc<Publisher<H>>,
     pub partitions: Arc<Partitions<H>>,
@@ -163,6 +170,7 @@ impl<H: Host> Delivery<H> {
                 Partitions::new(&host, &peers, &interest, &history, &publisher, settings);
             let watches = Watches::new(&host, &peers, &members, &interest);
             Delivery {
+                bans: Enforcer::new(&host, &local, &copies, &commands),
                 absences: Absences::new(&host, &peers, &local, settings.recovery_timeout),
                 successors: Successors::new(&peers, &standbys, settings.slice),
                 leaving: Leaving::new(&host, &peers, &standbys, &copies),
@@ -239,6 +247,7 @@ impl<H: Host> Delivery<H> {
         self.closes.review();
         self.repairs.review();
         self.copies.review();
+        self.bans.review();
         self.gate.review();
         self.fail_over.review();
         if self.copies.has_orphans() {
@@ -250,6 +259,19 @@ impl<H: Host> Delivery<H> {
         self.readers.review();
         self.local.review(&self.copies.by_id);
         self.watches.review();
+    }
+
+    /// Continues with the number of closed connections, once all runs apply a committed change of
+    /// this ban. Needs protocol version 6.
+    pub fn confirm_ban(
+        &self,
+        key: BanKey,
+        deadline: Instant,
+        then: BoxThen<Result<u64, DeliverError>>,
+    ) {
+        let call =
+            Confirmation { host: self.host.clone(), peers: self.peers.clone(), key, deadline };
+        Arc::new(call).ask_all(Round::default(), then);
     }
 
     /// Allows the `$disconnect` call of a connection that has ended, for as long as this run may act.
@@ -322,6 +344,7 @@ impl<H: Host> Delivery<H> {
             Rpc::Rules(rules) => return then(self.rules.on_rules(from, rules)),
             _ if self.host.lease_status().run != Some(to) => return then(Verdict::Refused.into()),
             Rpc::ClosesFrom(first) => return then(self.closes.page_from(first)),
+            Rpc::Ban(name) => return self.bans.on_request(to, name, then),
             Rpc::Lease(()) => leases.grant(from),
             Rpc::Leaving(()) => {
                 self.partitions.on_leaving(from);

@@ -263,6 +263,10 @@ impl Host for TestHost {
         self.start + self.boot_time().0
     }
 
+    fn epoch_s(&self) -> u64 {
+        0
+    }
+
     fn boot_time(&self) -> BootTime {
         BootTime(self.state.lock().elapsed)
     }

@@ -121,6 +121,10 @@ impl Host for SimulatedHost {
         self.state(|state| state.now)
     }
 
+    fn epoch_s(&self) -> u64 {
+        0
+    }
+
     fn boot_time(&self) -> BootTime {
         self.state(|state| state.boot)
     }

@@ -7,6 +7,7 @@
 
 mod arrivals;
 mod backends;
+mod bans;
 mod busy_publisher;
 mod chance;
 mod chase;

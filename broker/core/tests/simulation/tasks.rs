@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_core::cluster::bans::Token;
 use posthorn_core::cluster::update_batcher::Change;
 use posthorn_core::connection::message::Volume;
 use posthorn_core::connection::{Action, CloseCause, CloseFrame, Connection, Limits, Verdict};
@@ -123,9 +124,14 @@ impl Process {
         }
         if let Some((joining, grant)) = task.joining.take() {
             let outcome = task.verdict.clone();
+            let bans = self.delivery.bans.clone();
+            let handle = task.handle.clone();
             joining.finish(grant, move |joined| {
                 *outcome.lock() = Some(match joined {
                     Err(Incomplete { is_fatal: true, .. }) => Verdict::Unknown { status: 503 },
+                    _ if bans.admit(&handle, Token::Absent).is_err() => {
+                        Verdict::Unknown { status: 403 }
+                    }
                     _ => Verdict::Accepted,
                 });
             });
@@ -149,6 +155,7 @@ impl Process {
         let Some(task) = task else { return false };
         task.machine.on_resumed(now);
         task.handle.with(|session, _| session.resume(now));
+        self.delivery.bans.on_arrived(&task.handle);
         (task.is_suspended, task.is_stalled) = (false, false);
         true
     }
@@ -162,6 +169,7 @@ impl Process {
         for handle in taken_over {
             let (id, machine) =
                 (handle.info.connection, Connection::taken_over(now, limits(), None));
+            self.delivery.bans.on_arrived(&handle);
             self.protect_if_wanted(&handle);
             self.connections.insert(id, Task::new(machine, handle, true));
             out.push(Effect::Happened(Happened::TakenOver));
@@ -322,7 +330,7 @@ pub(crate) fn info(connection: ConnectionId) -> ConnectionInfo {
     ConnectionInfo {
         connection,
         endpoint: Arc::new(Endpoint { api_id, stage, domain_name, host }),
-        source_ip: Ipv4Addr::LOCALHOST.into(),
+        source_ip: Ipv4Addr::new(192, 0, 2, connection.as_bytes()[1] % 8).into(),
         user_agent: None,
         connected_at_ms: 0,
         api_key: None,

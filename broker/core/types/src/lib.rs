@@ -8,6 +8,7 @@ pub mod json;
 pub mod lease;
 pub mod limits;
 pub mod message;
+pub mod network;
 pub mod probe;
 pub mod spelling;
 pub mod stable;

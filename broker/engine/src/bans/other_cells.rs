@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use posthorn_cluster::bans::agreement::Effect;
 use posthorn_cluster::bans::{Ban, BanKey};
 use posthorn_consensus::Wire as _;
 use posthorn_proto::cluster::v1::cell_answer::Failure;
@@ -27,20 +28,14 @@ pub struct BanOrder {
     /// With the frame for its connections. None lifts the ban.
     pub ban: Option<(Ban, CloseFrame)>,
     pub idempotency_key: Option<IdempotencyKey>,
+    /// Only cells of release 0.6 use it.
     pub attempt: Option<u32>,
     /// It only asks whether the change still holds.
     pub is_check: bool,
 }
 
-/// The effect of an order.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct BanEffect {
-    pub closed: u64,
-    /// There was a ban to lift.
-    pub existed: bool,
-    /// The answer to a check.
-    pub holds: bool,
-}
+/// Encodes the effect of an order for the cell that has sent it.
+pub struct BanEffect;
 
 impl BanOrder {
     /// Any failure of the link or of that cell names the cell.
@@ -49,19 +44,14 @@ impl BanOrder {
         cells: &Cells,
         cell: CellId,
         deadline: Instant,
-    ) -> Result<BanEffect, BanError> {
+    ) -> Result<Effect, BanError> {
         let BanKey { api, stage, .. } = self.key.clone();
         let stage = Topic { api, stage, audience: Audience::Everyone };
-        let answer = match cells.ask(cell, &stage, self.encode(), deadline).await {
-            Ok(answer) => answer,
-            Err(error @ DeliverError::Unavailable(Unavailable::Cell(..))) => {
-                return Err(error.into());
-            }
-            Err(_) => return Err(DeliverError::of_cell(cell, CellFault::Absent).into()),
-        };
+        let answer = cells.ask(cell, &stage, self.encode(), deadline).await;
+        let answer = answer.map_err(|error| unconfirmed_by(cell, error))?;
         match BanDetails::decode(answer.details).map_err(|_| DeliverError::Unknown)? {
             BanDetails { is_full: true, .. } => Err(BanError::FullInCell(cell)),
-            BanDetails { closed, existed, holds, .. } => Ok(BanEffect { closed, existed, holds }),
+            BanDetails { closed, existed, holds, .. } => Ok(Effect { closed, existed, holds }),
         }
     }
 
@@ -95,10 +85,29 @@ impl BanOrder {
     }
 }
 
+fn unconfirmed_by(cell: CellId, error: DeliverError) -> DeliverError {
+    use DeliverError::{Gone, History, KeyReused, Overloaded, TooManyGroups, TooSlow, Unknown};
+    use Unavailable::{Busy, Cell, Fenced, Moved, NoPrimary, NoQuorum, OwnerUnreachable};
+    match error {
+        DeliverError::Unavailable(Cell(..)) => error,
+        // The change may hold in other cells, so no error may claim that nothing was done.
+        DeliverError::Unavailable(
+            Busy | Fenced | Moved | NoPrimary | NoQuorum | OwnerUnreachable,
+        )
+        | Gone
+        | History(_)
+        | KeyReused
+        | Overloaded
+        | TooManyGroups
+        | TooSlow
+        | Unknown => DeliverError::of_cell(cell, CellFault::Absent),
+    }
+}
+
 impl BanEffect {
-    pub fn encode(effect: Result<BanEffect, BanError>) -> CellAnswer {
+    pub fn encode(effect: Result<Effect, BanError>) -> CellAnswer {
         let details = match effect {
-            Ok(BanEffect { closed, existed, holds }) => {
+            Ok(Effect { closed, existed, holds }) => {
                 BanDetails { closed, existed, holds, is_full: false }
             }
             Err(BanError::Full | BanError::FullInCell(_)) => {

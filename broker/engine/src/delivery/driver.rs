@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use posthorn_base::batch::Batches;
-use posthorn_base::clock::boot_now;
+use posthorn_base::clock::{boot_now, epoch_ms};
 use posthorn_base::draining::Draining;
 use posthorn_cluster::directory::Directory;
 use posthorn_cluster::liveness::BootTime;
@@ -162,6 +162,10 @@ impl Host for Driver {
 
     fn now(&self) -> Instant {
         Instant::now()
+    }
+
+    fn epoch_s(&self) -> u64 {
+        epoch_ms() / 1000
     }
 
     fn boot_time(&self) -> BootTime {

@@ -1,9 +1,9 @@
-//! Counts the traffic that no open connection remembers: that of groups, and that of connections which have ended.
+//! Counts the traffic that no open connection remembers: that of groups and handshakes, and that of connections which have ended.
 //!
 //! Each thread has its own counts. It shares their lock only with an operator who reads them.
 
 use std::hash::{BuildHasher as _, Hash, RandomState};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
@@ -13,6 +13,7 @@ use posthorn_base::clock::epoch_ms_coarse;
 use posthorn_core::busiest::recent::{Busy, Key, Recent};
 use posthorn_core::busiest::traffic::{Flow, Traffic, Unit};
 use posthorn_types::message::topic::{Audience, Topic};
+use posthorn_types::network::Network;
 
 use crate::delivery::ConnectionHandle;
 
@@ -40,6 +41,12 @@ pub struct EndedTraffic {
     pub addresses: RecentTraffic,
 }
 
+/// Each handshake counts as one received message.
+#[derive(Default)]
+pub struct HandshakeTraffic {
+    pub addresses: RecentTraffic,
+}
+
 /// One kind of names.
 pub struct RecentTraffic {
     hasher: RandomState,
@@ -50,10 +57,6 @@ pub struct RecentTraffic {
 #[derive(Default)]
 #[repr(align(128))]
 struct OfThread(Mutex<Recent>);
-
-/// An IPv4 address, or the /64 network of an IPv6 address, in which a client can choose freely.
-#[derive(Clone, Copy, Hash)]
-pub struct Network(IpAddr);
 
 impl GroupTraffic {
     /// A rejected publish counts too, without deliveries.
@@ -81,13 +84,23 @@ impl EndedTraffic {
         handle.meter.fade(0.0);
         let now = Instant::now();
         let endpoint = &handle.info.endpoint;
-        let network = Network::of(handle.info.source_ip);
+        let network = Network::of_client(handle.info.source_ip);
         let key = self.addresses.key(&endpoint.api_id, &endpoint.stage, network);
         self.addresses.add(now, key, traffic, || network.name().into());
         if let Some(user) = handle.user_id() {
             let key = self.users.key(&endpoint.api_id, &endpoint.stage, &user);
             self.users.add(now, key, traffic, || Arc::from(&*user));
         }
+    }
+}
+
+impl HandshakeTraffic {
+    pub fn on_handshake(&self, api: &str, stage: &str, address: IpAddr) {
+        let network = Network::of_client(address);
+        let traffic =
+            Traffic { received: Flow { messages: 1.0, bytes: 0.0 }, ..Traffic::default() };
+        let key = self.addresses.key(api, stage, network);
+        self.addresses.add(Instant::now(), key, traffic, || network.name().into());
     }
 }
 
@@ -114,21 +127,5 @@ impl Default for RecentTraffic {
         let workers = tokio::runtime::Handle::current().metrics().num_workers();
         let threads = (0..workers + OTHER_THREADS).map(|_| OfThread::default());
         RecentTraffic { hasher: RandomState::new(), threads: threads.collect() }
-    }
-}
-
-impl Network {
-    pub fn of(address: IpAddr) -> Network {
-        Network(match address.to_canonical() {
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-            address => address,
-        })
-    }
-
-    pub fn name(self) -> String {
-        match self.0 {
-            IpAddr::V4(address) => address.to_string(),
-            IpAddr::V6(network) => format!("{network}/64"),
-        }
     }
 }

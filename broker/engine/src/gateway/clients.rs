@@ -19,7 +19,6 @@ use tracing::info;
 use crate::backends::disconnects::DisconnectRetrier;
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::Inbound;
-use crate::bans::BanCheck;
 use crate::delivery::online::Online;
 use crate::delivery::recent_traffic::EndedTraffic;
 use crate::delivery::{ConnectionHandle, Delivery, for_each_connection, later};
@@ -71,6 +70,7 @@ impl Clients {
             recovery.returned_at_ms.store(epoch_ms(), Ordering::Relaxed);
         }
         self.hubs.on_recovered(handle);
+        self.delivery.bans.on_arrived(handle);
         self.metrics.edge.recovered.increment(1);
     }
 
@@ -137,8 +137,8 @@ impl Clients {
         handle.attachment.metrics.connections.increment(1);
         self.hubs.on_taken_over(&handle);
         self.online.on_shown(&handle);
+        self.delivery.bans.on_arrived(&handle);
         self.protect_if_wanted(&handle);
-        BanCheck::new(&self.consensus).close_if_blocked(&handle);
         // It is not a new client, so the limit does not apply.
         let stage_permit = self
             .stages

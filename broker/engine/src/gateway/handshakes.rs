@@ -1,12 +1,13 @@
 //! The steps of a handshake, from its admission until `$connect` has answered.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use posthorn_api_gateway::event::handshake::HandshakeParts;
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_base::draining::Draining;
 use posthorn_base::ids::request;
-use posthorn_cluster::bans::Token;
+use posthorn_cluster::bans::{Identity, Token};
 use posthorn_cluster::directory::VERSION_4;
 use posthorn_cluster::drain::Phase;
 use posthorn_cluster::update_batcher::Change;
@@ -14,7 +15,7 @@ use posthorn_consensus::Consensus;
 use posthorn_core::delivery::joining::NewConnection;
 use posthorn_routing::auth::clients::Accepted;
 use posthorn_routing::auth::hubs::{HubClient, HubRequest};
-use posthorn_routing::auth::refusal::Rejection;
+use posthorn_routing::auth::refusal::{Refusal, Rejection};
 use posthorn_routing::stages::wrong_address::WrongAddress;
 use posthorn_routing::stages::{Stage, request_record};
 use posthorn_session::profile::ConnectOptions;
@@ -25,7 +26,8 @@ use tracing::info;
 
 use crate::backends::connect_answer::{ConnectAnswer, add_tags};
 use crate::backends::inbound::Inbound;
-use crate::bans::{BanCheck, KeptOut, token_of};
+use crate::bans::refusal_of;
+use crate::delivery::recent_traffic::HandshakeTraffic;
 use crate::delivery::{ConnectionHandle, Delivery, Joining, later};
 use crate::services::{CurrentStages, Services};
 use crate::sessions::Attachment;
@@ -54,6 +56,7 @@ pub struct Handshakes {
     draining: Arc<Draining>,
     delivery: Arc<Delivery>,
     inbound: Arc<Inbound>,
+    pub(crate) traffic: HandshakeTraffic,
 }
 
 /// A client that may connect, and what it has asked for.
@@ -76,17 +79,40 @@ impl Handshakes {
             draining: services.draining.clone(),
             delivery: delivery.clone(),
             inbound: inbound.clone(),
+            traffic: HandshakeTraffic::default(),
         }
     }
 
     /// Finds the stage of a handshake. `hub` is the name in the path of a hub's client.
+    pub fn find_stage(
+        &self,
+        host: &str,
+        path: &str,
+        hub: Option<&str>,
+        is_sse: bool,
+    ) -> Option<Arc<Stage>> {
+        let stages = self.stages.load();
+        match hub {
+            Some(hub) => stages.for_hub_client(hub).filter(|_| !is_sse).cloned(),
+            None => stages.for_plain_client(host, path, is_sse).cloned(),
+        }
+    }
+
+    /// Counts a handshake for `posthorn top`, whatever its outcome.
+    pub fn count(&self, stage: &Stage, address: IpAddr) {
+        self.traffic.on_handshake(&stage.identity.api_id, &stage.identity.name, address);
+    }
+
+    /// Rejects a blocked address.
+    pub fn check_address(&self, stage: &Stage, address: IpAddr) -> Result<(), Refusal> {
+        let client = Identity::of_address(&stage.identity.api_id, &stage.identity.name, address);
+        self.delivery.bans.authorize(&client).map_err(|cause| refusal_of(cause, &client))
+    }
+
+    /// Decides whether this node takes new clients of the handshake's stage.
     pub fn admit(&self, host: &str, path: &str, hub: Option<&str>, is_sse: bool) -> Admission {
-        let stages = self.stages.load_full();
-        let stage = match hub {
-            Some(hub) => stages.for_hub_client(hub).filter(|_| !is_sse),
-            None => stages.for_plain_client(host, path, is_sse),
-        };
-        let Some(stage) = stage else {
+        let Some(stage) = self.find_stage(host, path, hub, is_sse) else {
+            let stages = self.stages.load_full();
             WrongAddress::new(&stages, host, path, hub).record_client(is_sse);
             // The client should try another node.
             let is_missing = stages.is_missing(hub.unwrap_or(path));
@@ -97,7 +123,7 @@ impl Handshakes {
         }
         let lease = self.consensus.lease();
         match lease.held().filter(|_| !lease.is_behind()) {
-            Some(owner) => Admission::Admitted(Admitted { stage: stage.clone(), owner }),
+            Some(owner) => Admission::Admitted(Admitted { stage, owner }),
             None => Admission::NotReady,
         }
     }
@@ -109,11 +135,12 @@ impl Handshakes {
         info: &'a ConnectionInfo,
         parts: &'a mut HandshakeParts,
         hub: Option<&'a str>,
-    ) -> impl Future<Output = Result<Accepted, Rejection>> + Send + use<'a> {
+    ) -> impl Future<Output = Result<(Accepted, Token), Rejection>> + Send + use<'a> {
         let (stages, cluster_id) =
             (self.stages.load_full(), hub.and_then(|_| self.consensus.cluster_id()));
         let versions = self.consensus.replica().watch_version();
-        let bans = BanCheck::new(&self.consensus);
+        let bans = self.delivery.bans.clone();
+        let of_address = self.check_address(stage, info.source_ip);
         async move {
             let hub = hub.map(|name| HubRequest {
                 name,
@@ -122,22 +149,24 @@ impl Handshakes {
                 cluster_id,
             });
             let trace = parts.trace;
-            let reject =
-                |banned: KeptOut| Rejection { request: request(trace), refusal: banned.refusal() };
+            let reject = |refusal| Rejection { request: request(trace), refusal };
             // A blocked address costs no call of an authorizer.
-            let authorized = match bans.of_connection(info, None, Token::Absent) {
+            let authorized = match of_address {
                 Ok(()) => stage.clients.authorize(info, parts, hub).await,
-                Err(banned) => Err(reject(banned)),
+                Err(refusal) => Err(reject(refusal)),
             };
-            let banned = authorized.as_ref().ok().and_then(|accepted| {
-                let token = token_of(parts, accepted.authorized.as_ref());
-                bans.of_connection(info, accepted.user_id(), token).err()
+            let authorized = authorized.and_then(|accepted| {
+                let token = token_of(stage, info, parts, &accepted);
+                let anonymous = Identity::of_address(
+                    &info.endpoint.api_id,
+                    &info.endpoint.stage,
+                    info.source_ip,
+                );
+                let client = Identity { users: [accepted.user_id(), None], token, ..anonymous };
+                bans.authorize(&client).map_err(|cause| reject(refusal_of(cause, &client)))?;
+                Ok((accepted, token))
             });
-            let authorized = match banned {
-                Some(banned) => Err(reject(banned)),
-                None => authorized,
-            };
-            let mut accepted = authorized
+            let (mut accepted, token) = authorized
                 .inspect_err(|rejection| request_record::rejection(stage, info, rejection))?;
             if let Some(fault) = &accepted.fault {
                 info!(api = %info.endpoint.api_id, connection = %info.connection, fault, "ignored a part of a client's token");
@@ -147,7 +176,7 @@ impl Handshakes {
                 // The connection may move to any node.
                 client.is_extended = *versions.borrow() >= VERSION_4;
             }
-            Ok(accepted)
+            Ok((accepted, token))
         }
     }
 
@@ -198,11 +227,11 @@ impl Handshakes {
         stage: Arc<Stage>,
         joining: Joining,
         parts: HandshakeParts,
+        token: Token,
     ) -> impl Future<Output = ConnectAnswer> + Send + 'static {
         let handle = joining.handle.clone();
         let of_token = if replaces_groups(&stage) { parts.groups.clone() } else { Vec::new() };
-        let bans = BanCheck::new(&self.consensus);
-        let token = token_of(&parts, handle.info.authorized.as_deref());
+        let bans = self.delivery.bans.clone();
         let connected = self.inbound.connect(stage.clone(), handle.clone(), parts);
         // Boxed, because the handshake keeps the future.
         let connected = Box::pin(connected);
@@ -216,11 +245,13 @@ impl Handshakes {
             }
             // The backend may have named another user, and a ban may be newer than the first check.
             if answer.verdict == Verdict::Accepted
-                && let Err(banned) =
-                    bans.of_connection(&handle.info, handle.user_id().as_deref(), token)
+                && let Err(cause) = bans.admit(&handle, token)
             {
-                stage.on_rejected(&handle.info, "$connect", FailureReason::Banned, &banned.details);
-                answer.overrule(&banned.refusal());
+                let refusal =
+                    handle.read(|own| refusal_of(cause, &own.profile.identity(&handle.info)));
+                let details = refusal.reason.as_deref().unwrap_or_default();
+                stage.on_rejected(&handle.info, "$connect", FailureReason::Banned, details);
+                answer.overrule(&refusal);
             }
             handle.read(|session| {
                 if let Some(client) =
@@ -232,6 +263,31 @@ impl Handshakes {
             answer
         }
     }
+}
+
+/// A signature and a token's claims have their time. An authorizer can name it in its context.
+fn token_of(
+    stage: &Stage,
+    info: &ConnectionInfo,
+    parts: &HandshakeParts,
+    accepted: &Accepted,
+) -> Token {
+    let now_s = info.connected_at_ms / 1000;
+    if accepted.signer.is_some() {
+        return Token::new(accepted.signed_at_s, now_s);
+    }
+    let Some(authorized) = &accepted.authorized else { return Token::Absent };
+    let claims = parts.claims.iter().map(|(name, value)| (&**name, &**value));
+    let context = authorized.context.iter().map(|(name, value)| (&**name, &**value));
+    let Some((_, text)) = claims.chain(context).find(|(name, _)| *name == "iat") else {
+        return Token::Undated;
+    };
+    let token = Token::new(text.parse::<f64>().ok().map(|seconds| seconds as u64), now_s);
+    if token == Token::Undated {
+        let warning = "`iat` is in the future, or not in seconds since 1970: a revocation would also reject new logins";
+        stage.warn(info, "$connect", warning);
+    }
+    token
 }
 
 /// Whether the groups in the answer to `$connect` replace those of the token. Otherwise they are added.

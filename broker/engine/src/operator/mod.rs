@@ -162,9 +162,9 @@ impl ControlService for Operator {
             Ok(Method::Failures) => {
                 Box::pin(async { Ok(self.own_failures().encode_to_vec().into()) })
             }
-            Ok(Method::EnforceBan) => {
-                Box::pin(async { Ok(self.gateway.bans.answer(request).await.unwrap_or_default()) })
-            }
+            Ok(Method::EnforceBan) => Box::pin(async {
+                Ok(self.gateway.bans.version_5.answer(request).await.unwrap_or_default())
+            }),
             Ok(Method::Groups) => {
                 Box::pin(async { Ok(self.own_groups(request).await.encode_to_vec().into()) })
             }

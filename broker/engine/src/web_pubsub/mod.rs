@@ -20,7 +20,6 @@ use posthorn_types::connection::message::Message;
 
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::Inbound;
-use crate::bans::BanCheck;
 use crate::delivery::online::Online;
 use crate::delivery::presence::Presence;
 use crate::delivery::publishers::Publishers;
@@ -55,7 +54,6 @@ impl WebPubSub {
             delivery: delivery.clone(),
             publishers: publishers.clone(),
             inbound: inbound.clone(),
-            bans: BanCheck::new(&services.consensus),
             joins: Joins { delivery: delivery.clone(), online: online.clone() },
             states: Arc::new(GroupStates::new(services, presence.clone())),
             streams: GroupStreams { publishers: publishers.clone() },

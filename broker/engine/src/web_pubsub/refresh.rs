@@ -2,13 +2,13 @@
 //!
 //! The client is told of a success only once the new expiry holds at any node that continues the connection.
 //!
-//! A refresh changes only the expiry. The claims are in the directory, so new ones would cost a commit for each client and token.
+//! A refresh changes only the times. The claims are in the directory, so new ones would cost a commit for each client and token.
 
 use std::sync::Arc;
 
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_base::clock::epoch_ms;
-use posthorn_cluster::bans::Token;
+use posthorn_cluster::bans::{Identity, Token};
 use posthorn_routing::auth::clients::Refreshed;
 use posthorn_routing::stages::{Stage, Stages};
 use posthorn_session::encodings::web_pubsub::downstream::refresh::{RefreshError, answer};
@@ -19,10 +19,15 @@ use posthorn_types::message::outcome::Answered;
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::show_received;
 use crate::backends::throttling::Limits;
-use crate::bans::BanCheck;
-use crate::delivery::{ConnectionHandle, later};
+use crate::bans::details_of;
+use crate::delivery::{ConnectionHandle, Delivery, later};
 
-pub(super) fn refresh(stages: &Stages, bans: &BanCheck, in_flight: InFlight, token: Box<str>) {
+pub(super) fn refresh(
+    stages: &Stages,
+    delivery: &Arc<Delivery>,
+    in_flight: InFlight,
+    token: Box<str>,
+) {
     let handle = &in_flight.handle;
     show_received(handle, &Message::text(r#"{"type":"refreshToken"}"#), None);
     let Some(login) = handle.read(|session| session.profile.login().cloned()) else {
@@ -39,10 +44,10 @@ pub(super) fn refresh(stages: &Stages, bans: &BanCheck, in_flight: InFlight, tok
     if !Limits::of_request(Some(&stage), stages.account()).is_granted(handle, "refreshToken") {
         return tell(handle, Err(RefreshError::TooManyRequests));
     }
-    let bans = bans.clone();
+    let delivery = delivery.clone();
     tokio::spawn(async move {
         let handle = &in_flight.handle;
-        let refreshed = replace(handle, &stage, &bans, (&token, &login)).await;
+        let refreshed = replace(handle, &stage, &delivery, (&token, &login)).await;
         tell(handle, refreshed.map(|login| Some(login.left_ms(epoch_ms()))));
     });
 }
@@ -50,7 +55,7 @@ pub(super) fn refresh(stages: &Stages, bans: &BanCheck, in_flight: InFlight, tok
 async fn replace(
     handle: &Arc<ConnectionHandle>,
     stage: &Stage,
-    bans: &BanCheck,
+    delivery: &Delivery,
     token: (&str, &Login),
 ) -> Result<Login, RefreshError> {
     let report = |reason: FailureReason, error: &str| {
@@ -63,16 +68,20 @@ async fn replace(
     };
     let refreshed = stage.clients.refresh(token, epoch_ms() / 1000).await;
     let Refreshed { login: later_login, issued_at_s } = refreshed.inspect_err(report_invalid)?;
-    let issued = issued_at_s.map_or(Token::Undated, Token::IssuedAt);
-    let allowed = bans.of_connection(&handle.info, handle.user_id().as_deref(), issued);
-    if let Err(banned) = allowed {
-        report(FailureReason::Banned, &banned.details);
-        return Err(RefreshError::Invalid(banned.cause.to_string()));
+    let token = Token::new(issued_at_s, epoch_ms() / 1000);
+    let allowed = handle.read(|session| {
+        let client = Identity { token, ..session.profile.identity(&handle.info) };
+        delivery.bans.authorize(&client).map_err(|cause| (cause, details_of(cause, &client)))
+    });
+    if let Err((cause, details)) = allowed {
+        report(FailureReason::Banned, &details);
+        return Err(RefreshError::Invalid(cause.to_string()));
     }
     let login = handle.with(|session, _| {
-        let login = session.profile.client_mut().and_then(|client| client.login.as_mut());
-        let login = login.ok_or(RefreshError::Unavailable)?;
+        let client = session.profile.client_mut().ok_or(RefreshError::Unavailable)?;
+        let login = client.login.as_mut().ok_or(RefreshError::Unavailable)?;
         login.refresh(&later_login)?;
+        client.token = token;
         Ok::<_, RefreshError>(login.clone())
     });
     let login = login.inspect_err(report_invalid)?;

@@ -27,7 +27,6 @@ use posthorn_types::message::topic::Audience;
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::{Inbound, reply_error, show_received};
 use crate::backends::throttling::Limits;
-use crate::bans::BanCheck;
 use crate::delivery::publishers::{GroupMessage, Publishers};
 use crate::delivery::{ConnectionHandle, Delivery};
 use crate::web_pubsub::client::{Ack, Hub, hub_of, is_open, may, resume, scoped_key, send_frame};
@@ -40,7 +39,6 @@ pub(super) struct Requests {
     pub(super) delivery: Arc<Delivery>,
     pub(super) publishers: Arc<Publishers>,
     pub(super) inbound: Arc<Inbound>,
-    pub(super) bans: BanCheck,
     pub(super) joins: Joins,
     pub(super) states: Arc<GroupStates>,
     pub(super) streams: GroupStreams,
@@ -86,7 +84,7 @@ impl Requests {
             ClientFrame::SequenceAck { sequence_id } => {
                 handle.on_acknowledged(Instant::now(), sequence_id);
             }
-            ClientFrame::RefreshToken(token) => refresh(stages, &self.bans, in_flight, token),
+            ClientFrame::RefreshToken(token) => refresh(stages, &self.delivery, in_flight, token),
             ClientFrame::JoinGroup { group, replay, .. } => {
                 let join = ClientJoin { group: group.into(), replay };
                 self.joins.join(stages.of(&handle.info), (ack, in_flight), join);

@@ -3,6 +3,7 @@
 //! [`ClientPolicy::authorize`] runs all checks of a stage, the cheapest first.
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -27,6 +28,7 @@ use posthorn_runtime::telemetry::Refused;
 use posthorn_session::encodings::web_pubsub::downstream::refresh::RefreshError;
 use posthorn_session::requests::login::{Changed, Login};
 use posthorn_types::connection_info::{ApiKey, Authorized, ConnectionInfo, Signer};
+use posthorn_types::network::Network;
 use tracing::field::display;
 use tracing::info;
 
@@ -82,6 +84,7 @@ pub struct Accepted {
     pub authorizer_latency_ms: Option<u64>,
     pub api_key: Option<ApiKey>,
     pub signer: Option<Box<Signer>>,
+    pub signed_at_s: Option<u64>,
     /// Set for clients of a hub.
     pub hub: Option<HubClient>,
     /// Set if the connection ends with its token.
@@ -145,14 +148,10 @@ impl ClientPolicy {
     }
 
     /// Counts a handshake against the rate limits of the account and of `$connect`.
-    pub fn check_rate(&self) -> Result<(), Refusal> {
-        self.check_rate_of(None)
-    }
-
-    fn check_rate_of(&self, info: Option<&ConnectionInfo>) -> Result<(), Refusal> {
+    pub fn check_rate(&self, address: IpAddr) -> Result<(), Refusal> {
         let (account, handshakes) = (self.account.as_ref(), self.handshakes.as_ref());
         if account.is_some() || handshakes.is_some() {
-            let client = info.map(|info| sender_id(&info.source_ip));
+            let client = Some(sender_id(&Network::of_client(address)));
             let sender = Sender { client, api: Some(self.api) };
             let taken = Limiter::take_both(account, handshakes, Instant::now(), sender);
             taken.map_err(|exceeded| exceeded.throttled)?;
@@ -176,7 +175,7 @@ impl ClientPolicy {
         request: Request,
         hub: Option<HubRequest<'_>>,
     ) -> Result<Accepted, Refusal> {
-        self.check_rate_of(Some(info))?;
+        self.check_rate(info.source_ip)?;
         self.check_origin(parts)?;
         let mut api_key = match &self.api_keys {
             Some(keys) if keys.source == ApiKeySource::Header => {
@@ -360,8 +359,8 @@ impl ClientPolicy {
             }
             ConnectAuthorizer::Signed(signers) => {
                 let context = policy_context(info, parts, request);
-                let signer = signers.authorize(&self.stage, parts, &context)?;
-                Ok(Accepted { signer: Some(Box::new(signer)), ..Accepted::default() })
+                let (signer, signed_at_s) = signers.authorize(&self.stage, parts, &context)?;
+                Ok(Accepted { signer: Some(Box::new(signer)), signed_at_s, ..Accepted::default() })
             }
             ConnectAuthorizer::Tokens(authorizer) => {
                 let (origins, now_s) = (self.allowed_origins.as_ref(), request.at_ms / 1000);

@@ -31,12 +31,13 @@ impl Signers {
         Signers { principals }
     }
 
+    /// Also returns the time of the signature.
     pub(super) fn authorize(
         &self,
         stage: &StageIdentity,
         parts: &HandshakeParts,
         policy_context: &PolicyContext<'_>,
-    ) -> Result<Signer, NotPermitted> {
+    ) -> Result<(Signer, Option<u64>), NotPermitted> {
         let known = &self.principals.known;
         let headers: Vec<_> =
             parts.headers.iter().map(|(name, value)| (&**name, value.as_bytes())).collect();
@@ -62,7 +63,7 @@ impl Signers {
         let user = self.principals.users.get(&principal.name);
         let signer = signer_of(principal, user, stage, &access_key);
         match self.decide(principal, user, stage, policy_context) {
-            Decision::Allowed => Ok(signer),
+            Decision::Allowed => Ok((signer, sigv4::signed_at_s(&request))),
             denied => Err(NotPermitted::Denied(denial(&signer, stage, denied))),
         }
     }

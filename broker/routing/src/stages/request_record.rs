@@ -472,6 +472,10 @@ pub fn rejection(stage: &Stage, info: &ConnectionInfo, rejection: &Rejection) {
         let connect = stage.routes.connect().map(|connect| &*connect.metrics);
         connect.unwrap_or(&stage.metrics.unrouted).client_errors.increment(1);
     }
+    if *status == 429 {
+        let error = format!("{message}: from {}", info.source_ip);
+        stage.on_failure(Some("$connect"), FailureReason::Throttled, &error);
+    }
     let record = RequestRecord::new(stage, info, *request, EventType::Connect);
     let lacks_parameters = *response_type == ResponseType::BadRequestParameters;
     let validation_error = lacks_parameters.then_some(&**message);

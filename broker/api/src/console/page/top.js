@@ -38,6 +38,7 @@ const CELLS = {
   'Sent / s': (row) => flow(row.messagesSentPerS, row.bytesSentPerS),
   'Publishes / s': (row) => flow(row.messagesReceivedPerS, row.bytesReceivedPerS),
   'Deliveries / s': (row) => flow(row.messagesSentPerS, row.bytesSentPerS),
+  'Handshakes / s': (row) => perSecond(row.handshakesPerS),
   Backlog: (row) => size(row.backlogBytes),
 };
 
@@ -49,7 +50,7 @@ function columnsOf(kind, by) {
   const numbers = ['Received / s', 'Sent / s', 'Backlog'];
   if (kind === 'connections') return ['Connection', 'API / stage', ...numbers, 'User', 'Address'];
   if (kind === 'users') return ['User', 'API / stage', ...numbers, 'Open', 'Address', 'Connection'];
-  if (kind === 'addresses') return ['Address', 'API / stage', ...numbers, 'Open', 'User', 'Connection'];
+  if (kind === 'addresses') return ['Address', 'API / stage', ...numbers, 'Open', 'Handshakes / s', 'User', 'Connection'];
   return ['Group', 'API / stage', ...(by === 'backlog' ? ['Backlog', 'Members', 'Connection'] : ['Publishes / s', 'Deliveries / s'])];
 }
 

@@ -64,6 +64,11 @@ pub fn check_head<'k>(
     verify_head(request, expectation, now_ms, find).map(|_| ())
 }
 
+/// The time that a request's signature names, in seconds since 1970. It verifies nothing.
+pub fn signed_at_s(request: &Request<'_>) -> Option<u64> {
+    Presented::of(request).ok().map(|presented| presented.signed_at.0 / 1000)
+}
+
 fn verify_head<'k>(
     request: &Request<'_>,
     expectation: &Expectation<'_>,

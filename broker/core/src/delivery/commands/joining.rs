@@ -124,6 +124,7 @@ impl<H: Host> Joining<H> {
             return None;
         }
         handle.with(|session, _| session.profile.set_user(user));
+        self.commands.local.registry.on_renamed(handle);
         if let Some(before) = before {
             self.commands.local.members.leave(handle, Audience::User(before.into()));
         }

@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_cluster::bans::BanKey;
 use posthorn_session::effects::Effects;
 use posthorn_session::histories::follows::Follows;
 use posthorn_session::messages::budget::Budget;
 use posthorn_session::messages::outgoing::Outgoing;
 use posthorn_session::profile::Client;
 use posthorn_session::{Queued, Session};
-use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::outbox::Progress;
+use posthorn_types::connection::{CloseCause, CloseFrame};
 use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::outcome::{DeliverError, Details, Outcome};
@@ -200,6 +201,19 @@ impl<H: Host> Handle<H> {
     /// Whether another node has the connection.
     pub fn has_moved(&self) -> bool {
         self.read(Session::has_moved)
+    }
+
+    /// Whether a ban closes the connection, or would if it were still open.
+    pub fn is_banned(&self) -> bool {
+        self.ban().is_some()
+    }
+
+    pub(crate) fn ban(&self) -> Option<(BanKey, CloseFrame)> {
+        let now_s = self.host().epoch_s();
+        self.read(|session| {
+            let client = session.profile.identity(&self.info);
+            self.host().directory(|all| all.bans().close_for(&client, now_s))
+        })
     }
 
     pub fn user_id(&self) -> Option<Box<str>> {

@@ -13,6 +13,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crate::network::Network;
+
 /// A smaller number leaves more for others, a larger one more for a single address.
 const FREE_MULTIPLE: u64 = 7;
 
@@ -41,9 +43,6 @@ impl From<TooManyOfAddress> for NoSlot {
         NoSlot::TooManyOfAddress
     }
 }
-
-/// The first bits of an IPv6 address, and their number.
-pub(crate) type Network = (u128, u32);
 
 impl FairShare {
     /// `per_address_max` counts an IPv4 address, or IPv6 addresses that begin with the same 64 bits.
@@ -80,7 +79,10 @@ impl FairShare {
         let max = self.per_address_max.unwrap_or(u64::MAX);
         let is_within_max = networks.clone().take(1).all(|network| held(network) < max);
         if !is_within_share || !is_within_max {
-            debug_assert!(max == 0 || held(widest_network(address)) > 0, "a first slot is denied");
+            debug_assert!(
+                max == 0 || held(Network::of_site(address)) > 0,
+                "a first slot is denied"
+            );
             return Err(TooManyOfAddress);
         }
         for network in networks {
@@ -106,19 +108,11 @@ impl FairShare {
     }
 }
 
-/// The networks that an address counts for, the narrowest first. Providers assign each customer a
-/// /64 network of IPv6 addresses, or a /48 on request.
+/// The networks that an address counts for, the narrowest first.
 fn networks(address: IpAddr) -> impl Iterator<Item = Network> + Clone {
-    let (address, lengths) = match address.to_canonical() {
-        IpAddr::V4(address) => (address.to_ipv6_mapped(), &[128][..]),
-        IpAddr::V6(address) => (address, &[64, 48][..]),
-    };
-    lengths.iter().map(move |length| (address.to_bits() >> (128 - length), *length))
-}
-
-/// The widest network that an address counts for.
-pub(crate) fn widest_network(address: IpAddr) -> Network {
-    networks(address).last().unwrap_or_default()
+    let client = Network::of_client(address);
+    let site = Network::of_site(address);
+    [client].into_iter().chain((site != client).then_some(site))
 }
 
 #[cfg(test)]

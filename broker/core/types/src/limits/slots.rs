@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::limits::fair_share::{Network, widest_network};
+use crate::network::Network;
 
 /// Identifies a connection. IDs increase with each connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +59,7 @@ impl<H> Slots<H> {
             displaced = Some(self.displace()?);
         }
         self.last += 1;
-        let (id, network) = (SlotId(self.last), widest_network(address));
+        let (id, network) = (SlotId(self.last), Network::of_site(address));
         self.strangers.insert(id, (network, handle));
         self.change(network, |ids| ids.insert(id));
         Some(Opened { id, displaced })

@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use posthorn_auth::scope::Scope;
+use posthorn_core::busiest::traffic::Unit;
 use posthorn_fabric::{Peer, Refusal};
 use posthorn_proto::cluster::v1::{BusiestQuery, Method};
 use posthorn_proto::v1::{Busy, ListBusiestResponse};
@@ -107,6 +108,11 @@ async fn own_rows(gateway: Arc<Gateway>, query: Query) -> Vec<Busy> {
     let Query { kind, order, .. } = query;
     // Before the scan, so that a connection that ends meanwhile does not count twice.
     let mut parts = recent_rows(&gateway, &query);
+    if kind == Kind::Addresses {
+        let handshakes = &gateway.handshakes.traffic.addresses;
+        let all = handshakes.read(Unit::Messages, |api, stage| query.covers(api, stage));
+        parts.extend(all.iter().map(rows::of_handshakes));
+    }
     if kind != Kind::Groups || matches!(order, Order::Backlog) {
         let sums = scan::scan(&query, gateway.clients.handles()).await;
         for sum in sums {

@@ -38,6 +38,11 @@ pub(super) fn of_recent(kind: Kind, busy: &recent::Busy) -> Busy {
     row
 }
 
+pub(super) fn of_handshakes(busy: &recent::Busy) -> Busy {
+    let row = of_recent(Kind::Addresses, busy);
+    Busy { handshakes_per_s: row.messages_received_per_s, messages_received_per_s: 0.0, ..row }
+}
+
 /// One row for each name, the busiest first.
 pub(super) fn joined(kind: Kind, order: Order, mut parts: Vec<Busy>) -> Vec<Busy> {
     let heavier_first =
@@ -79,7 +84,9 @@ fn name_of(kind: Kind, row: &mut Busy) -> &mut String {
 
 fn weight_of(order: Order, row: &Busy) -> f64 {
     match order {
-        Order::Traffic(Unit::Messages) => row.messages_received_per_s + row.messages_sent_per_s,
+        Order::Traffic(Unit::Messages) => {
+            row.messages_received_per_s + row.messages_sent_per_s + row.handshakes_per_s
+        }
         Order::Traffic(Unit::Bytes) => row.bytes_received_per_s + row.bytes_sent_per_s,
         Order::Backlog => row.backlog_bytes as f64,
     }
@@ -90,6 +97,7 @@ fn add(row: &mut Busy, part: Busy) {
     row.bytes_received_per_s += part.bytes_received_per_s;
     row.messages_sent_per_s += part.messages_sent_per_s;
     row.bytes_sent_per_s += part.bytes_sent_per_s;
+    row.handshakes_per_s += part.handshakes_per_s;
     row.backlog_bytes = row.backlog_bytes.saturating_add(part.backlog_bytes);
     row.connections = row.connections.saturating_add(part.connections);
     if row.connection_id.is_empty() && !part.connection_id.is_empty() {

@@ -13,10 +13,10 @@ use posthorn_core::busiest::traffic::Traffic;
 use posthorn_session::Session;
 use posthorn_types::connection_info::Endpoint;
 use posthorn_types::ids::ConnectionId;
+use posthorn_types::network::Network;
 use posthorn_types::probe::Probe;
 
 use crate::delivery::ConnectionHandle;
-use crate::delivery::recent_traffic::Network;
 use crate::operator::busiest::query::{Kind, Order, Query, ROWS_MAX};
 
 /// A name is found if it has more than this part of the traffic. Usually, much less is enough.
@@ -129,7 +129,7 @@ impl Scan<'_> {
         match self.query.kind {
             Kind::Connections => (),
             Kind::Addresses => {
-                let network = Network::of(handle.info.source_ip);
+                let network = Network::of_client(handle.info.source_ip);
                 if let Some(sum) = self.sum_of(part, network, || network.name()) {
                     sum.add(part, handle.read(Session::waiting_bytes));
                 }
@@ -167,7 +167,7 @@ impl Scan<'_> {
             let handle = &part.handle;
             let name = match self.query.kind {
                 Kind::Connections => handle.info.connection.to_string(),
-                Kind::Addresses => Network::of(handle.info.source_ip).name(),
+                Kind::Addresses => Network::of_client(handle.info.source_ip).name(),
                 Kind::Users => handle.user_id()?.into(),
                 Kind::Groups => return None,
             };

@@ -1,0 +1,141 @@
+//! Decides whether a ban rejects a client, and whether it closes a connection.
+//!
+//! A ban closes more than it rejects: a revocation also closes connections whose token no node has
+//! seen, and a short block may end before a slow node applies it. Clocks cannot tell whether such a
+//! connection is older than the ban. So it keeps a *stamp* of each ban that it was admitted under.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::network::Network;
+
+use super::{Ban, BanKey, Bans, Subject};
+
+/// How far an issuer's clock may be ahead.
+pub const SKEW_MAX_S: u64 = 600;
+/// How long a node with protocol version 5 tries to close the connections of its own ban.
+const CALL_MAX_S: u64 = 60;
+
+/// Everything about a client that a ban can name.
+#[derive(Debug, Clone, Copy)]
+pub struct Identity<'a> {
+    pub api: &'a str,
+    pub stage: &'a str,
+    pub address: IpAddr,
+    /// The user of its credentials, and another one that `$connect` has named.
+    pub users: [Option<&'a str>; 2],
+    pub token: Token,
+    /// The result of [`Bans::stamps_for`] at the end of its handshake. `None` until then.
+    pub admitted_under: Option<&'a [u64]>,
+}
+
+/// The token or signature by which a client has proved its user.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Token {
+    /// The node has seen none.
+    #[default]
+    Absent,
+    Undated,
+    IssuedAt(u64),
+}
+
+/// Why a client is kept out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Banned {
+    #[error("the client's address is blocked")]
+    Address,
+    #[error("the user is blocked")]
+    User,
+    #[error("the token is revoked")]
+    Token,
+    #[error("the user's tokens are revoked, and this one has no `iat` to show that it is newer")]
+    UndatedToken,
+}
+
+impl Bans {
+    pub fn authorize(&self, client: &Identity<'_>, now_s: u64) -> Result<(), Banned> {
+        self.naming(client)
+            .into_iter()
+            .try_for_each(|(key, ban)| ban.authorize(&key.subject, client.token, now_s))
+    }
+
+    /// The ban that closes this client's connection, and its Close frame.
+    pub fn close_for(&self, client: &Identity<'_>, now_s: u64) -> Option<(BanKey, CloseFrame)> {
+        self.naming(client).into_iter().find_map(|(key, ban)| {
+            let rejects = ban.authorize(&key.subject, client.token, now_s).is_err();
+            let Some(close) = &ban.close else {
+                // Only its call knows the frame, and counts the connection.
+                let is_left_to_call = matches!(key.subject, Subject::Tokens(_))
+                    && now_s < ban.made_at_s.saturating_add(CALL_MAX_S);
+                return (rejects && !is_left_to_call)
+                    .then(|| (key.clone(), key.subject.default_frame()));
+            };
+            let is_newer = client.admitted_under.is_some_and(|stamps| !stamps.contains(&close.id));
+            (rejects || is_newer).then(|| (key.clone(), close.frame.clone()))
+        })
+    }
+
+    pub fn stamps_for(&self, client: &Identity<'_>) -> Box<[u64]> {
+        self.naming(client)
+            .into_iter()
+            .filter_map(|(_, ban)| Some(ban.close.as_ref()?.id))
+            .collect()
+    }
+
+    /// The bans of the client's networks and users, also those that have ended. Blocks come first.
+    fn naming(&self, client: &Identity<'_>) -> Vec<(&BanKey, &Ban)> {
+        let Some((api, own)) = self.by_api.get_key_value(client.api) else { return Vec::new() };
+        let lengths = own.prefix_lengths.keys();
+        let networks = lengths.filter_map(|length| Network::around(client.address, *length));
+        let users = client.users.into_iter().flatten().map(Arc::<str>::from);
+        let subjects = networks
+            .map(Subject::Network)
+            .chain(users.clone().map(Subject::User))
+            .chain(users.map(Subject::Tokens));
+        let stage = Arc::<str>::from(client.stage);
+        let keys =
+            subjects.map(|subject| BanKey { api: api.clone(), stage: stage.clone(), subject });
+        keys.filter_map(|key| own.by_key.get_key_value(&key)).collect()
+    }
+}
+
+impl Ban {
+    fn authorize(&self, subject: &Subject, token: Token, now_s: u64) -> Result<(), Banned> {
+        if now_s >= self.until_s {
+            return Ok(());
+        }
+        match (subject, token) {
+            (Subject::Network(_), _) => Err(Banned::Address),
+            (Subject::User(_), _) => Err(Banned::User),
+            (Subject::Tokens(_), Token::Undated) => Err(Banned::UndatedToken),
+            (Subject::Tokens(_), Token::IssuedAt(at_s)) if at_s < self.issued_before_s => {
+                Err(Banned::Token)
+            }
+            (Subject::Tokens(_), Token::IssuedAt(_) | Token::Absent) => Ok(()),
+        }
+    }
+}
+
+impl<'a> Identity<'a> {
+    /// A client that has not shown its credentials yet.
+    pub fn of_address(api: &'a str, stage: &'a str, address: IpAddr) -> Identity<'a> {
+        Identity {
+            api,
+            stage,
+            address,
+            users: [None; 2],
+            token: Token::Absent,
+            admitted_under: None,
+        }
+    }
+}
+
+impl Token {
+    /// A time in the future counts as none, because no revocation could cover it.
+    pub fn new(issued_at_s: Option<u64>, now_s: u64) -> Token {
+        issued_at_s
+            .filter(|at_s| *at_s <= now_s + SKEW_MAX_S)
+            .map_or(Token::Undated, Token::IssuedAt)
+    }
+}

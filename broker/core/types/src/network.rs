@@ -1,0 +1,85 @@
+//! The networks by which limits, operators and bans group the addresses of clients.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
+
+/// An address whose bits after the prefix are zero.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Network {
+    address: IpAddr,
+    prefix_length: u8,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("must be an IP address, or a network such as 192.0.2.0/24")]
+pub struct NotANetwork;
+
+impl Network {
+    /// An IPv4 address, or the /64 network of an IPv6 address, in which a client can choose freely.
+    pub fn of_client(address: IpAddr) -> Network {
+        Network::within(address, 64)
+    }
+
+    /// The same with the /48 network that providers assign to a customer on request.
+    pub fn of_site(address: IpAddr) -> Network {
+        Network::within(address, 48)
+    }
+
+    fn within(address: IpAddr, ipv6_length: u8) -> Network {
+        let ipv4 = Network { address: address.to_canonical(), prefix_length: 32 };
+        Network::around(address, ipv6_length).unwrap_or(ipv4)
+    }
+
+    pub fn prefix_length(self) -> u8 {
+        self.prefix_length
+    }
+
+    /// Like `Display`, but a single IPv4 address has no prefix length.
+    pub fn name(self) -> String {
+        if self.address.is_ipv4() && self.prefix_length == 32 {
+            self.address.to_string()
+        } else {
+            self.to_string()
+        }
+    }
+
+    pub fn contains(self, address: IpAddr) -> bool {
+        Network::around(address, self.prefix_length) == Some(self)
+    }
+
+    /// `None` if the address is shorter than the prefix.
+    pub fn around(address: IpAddr, prefix_length: u8) -> Option<Network> {
+        let length = u32::from(prefix_length);
+        let address = match address.to_canonical() {
+            IpAddr::V4(own) => {
+                let mask = u32::MAX.unbounded_shl(Ipv4Addr::BITS.checked_sub(length)?);
+                IpAddr::from(Ipv4Addr::from_bits(own.to_bits() & mask))
+            }
+            IpAddr::V6(own) => {
+                let mask = u128::MAX.unbounded_shl(Ipv6Addr::BITS.checked_sub(length)?);
+                IpAddr::from(Ipv6Addr::from_bits(own.to_bits() & mask))
+            }
+        };
+        Some(Network { address, prefix_length })
+    }
+}
+
+impl FromStr for Network {
+    type Err = NotANetwork;
+
+    fn from_str(text: &str) -> Result<Network, NotANetwork> {
+        let mut parts = text.splitn(2, '/');
+        let address = parts.next().and_then(|address| address.parse::<IpAddr>().ok());
+        let address = address.ok_or(NotANetwork)?;
+        let whole = if address.to_canonical().is_ipv4() { 32 } else { 128 };
+        let length = parts.next().map_or(Ok(whole), str::parse).map_err(|_| NotANetwork)?;
+        Network::around(address, length).ok_or(NotANetwork)
+    }
+}
+
+impl fmt::Display for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.address, self.prefix_length)
+    }
+}

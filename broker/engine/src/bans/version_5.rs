@@ -1,0 +1,126 @@
+//! Enforces a ban while some node has release 0.6, which closes connections only when it is asked.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use posthorn_cluster::bans::{BanKey, Subject};
+use posthorn_consensus::Consensus;
+use posthorn_fabric::Fabric;
+use posthorn_proto::cluster::v1::{EnforceBanAnswer, EnforceBanRequest, Method};
+use posthorn_types::connection::{CloseCause, CloseFrame};
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::command::{AudienceRequest, Change, Command};
+use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::topic::{Audience, Topic};
+use posthorn_types::network::Network;
+use prost::Message as _;
+
+use crate::delivery::{ConnectionHandle, Delivery, later};
+
+/// For one attempt, which may be a scan of a large node. A run is asked again until it answers or is evicted.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+pub(crate) struct Version5 {
+    pub(super) consensus: Consensus,
+    pub(super) fabric: Fabric,
+    pub(super) delivery: Arc<Delivery>,
+}
+
+impl Version5 {
+    /// Returns the number of closed connections. A lift has no `frame`.
+    pub(super) async fn confirm(
+        &self,
+        key: BanKey,
+        frame: Option<CloseFrame>,
+        deadline: Instant,
+    ) -> Result<u64, DeliverError> {
+        let BanKey { api, stage, subject } = key;
+        let mut request = EnforceBanRequest::default();
+        if let (Subject::Network(network), Some(frame)) = (&subject, &frame) {
+            request.api = api.to_string();
+            request.stage = stage.to_string();
+            request.network = network.to_string();
+            request.close_code = frame.code.into();
+            request.close_reason = frame.reason.to_string();
+        }
+        let closed = self.enforce_everywhere(request).await?;
+        let (Subject::Tokens(user) | Subject::User(user), Some(frame)) = (subject, frame) else {
+            return Ok(closed);
+        };
+        let topic = Topic { api, stage, audience: Audience::User(user) };
+        let close = AudienceRequest::new(topic, Command::Change(Change::Close(frame)));
+        let reached = later(|then| self.delivery.publisher.send(close, deadline, None, then)).await;
+        Ok(reached.ok_or(DeliverError::Unknown)??.whole()?.accepted)
+    }
+
+    /// Answers the request of another node.
+    pub(crate) async fn answer(&self, request: Bytes) -> Option<Bytes> {
+        let closed = self.enforce(&EnforceBanRequest::decode(request).ok()?).await;
+        Some(EnforceBanAnswer { closed }.encode_to_vec().into())
+    }
+
+    /// A run that joins later is ready only after it has applied its own entry, which follows the change.
+    async fn enforce_everywhere(
+        &self,
+        mut request: EnforceBanRequest,
+    ) -> Result<u64, DeliverError> {
+        self.consensus.barrier().await.map_err(|_| DeliverError::NO_QUORUM)?;
+        let replica = self.consensus.replica();
+        request.index = replica.applied_index().unwrap_or_default();
+        let runs: Vec<_> = replica.read(|all| all.current_runs().map(|(run, _)| run).collect());
+        let closed = join_all(runs.into_iter().map(|run| self.enforce_at(run, &request))).await;
+        Ok(closed.into_iter().sum())
+    }
+
+    async fn enforce_at(&self, run: NodeRun, request: &EnforceBanRequest) -> u64 {
+        if run.node == self.consensus.node() {
+            return self.enforce(request).await;
+        }
+        tokio::select! {
+            closed = self.ask(run, request.encode_to_vec().into()) => closed,
+            () = self.eviction(run) => 0,
+        }
+    }
+
+    async fn eviction(&self, run: NodeRun) {
+        let replica = self.consensus.replica();
+        let mut epoch = replica.watch_epoch();
+        while replica.read(|directory| directory.is_current(run)) && epoch.changed().await.is_ok() {
+        }
+    }
+
+    async fn ask(&self, run: NodeRun, encoded: Bytes) -> u64 {
+        while let Some(peer) = self.consensus.peer(run) {
+            let method = Method::EnforceBan as u8;
+            let answer = self.fabric.call(&peer, method, encoded.clone(), ANSWER_TIMEOUT).await;
+            if let Some(answer) = answer.ok().and_then(|own| EnforceBanAnswer::decode(own).ok()) {
+                return answer.closed;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        0
+    }
+
+    async fn enforce(&self, request: &EnforceBanRequest) -> u64 {
+        self.consensus.replica().wait_applied(request.index).await;
+        let Ok(network) = request.network.parse::<Network>() else { return 0 };
+        let frame = Arc::new(CloseFrame {
+            code: request.close_code as u16,
+            reason: request.close_reason.as_str().into(),
+        });
+        let request = request.clone();
+        let close = move |closed: &mut u64, handle: Arc<ConnectionHandle>| {
+            let ConnectionInfo { endpoint, source_ip, .. } = &handle.info;
+            let is_blocked = network.contains(*source_ip)
+                && *endpoint.api_id == request.api
+                && *endpoint.stage == request.stage;
+            *closed += u64::from(is_blocked && handle.close(CloseCause::ByBackend(frame.clone())));
+        };
+        let all = self.delivery.registry.iter();
+        later(|then| self.delivery.local.fold(all, 0, close, then)).await.unwrap_or_default()
+    }
+}
