@@ -3,8 +3,9 @@
 //! No `async`, clock, randomness, I/O or iteration order that depends on a hash. Time and random
 //! bits are arguments, so the same input always has the same result.
 //!
-//! This crate contains the delivery of messages and the summaries of traffic, and re-exports the crates below it.
+//! This crate contains the admission and delivery of messages and the summaries of traffic, and re-exports the crates below it.
 
+pub mod admission;
 pub mod busiest;
 pub mod delivery;
 

@@ -13,7 +13,6 @@ pub mod election_timer;
 mod entries;
 pub mod gaps;
 pub mod group;
-pub mod link_share;
 pub mod listing;
 pub mod liveness;
 pub mod membership;

@@ -1,12 +1,12 @@
 //! Runs the core's [`Delivery`](posthorn_core::delivery::Delivery) on this node, and admits publishes and watches.
 
 pub mod driver;
-pub(crate) mod link_shares;
 pub mod listing;
 pub mod online;
 pub mod presence;
 pub mod publishers;
 pub mod recent_traffic;
+pub(crate) mod stream_parts;
 pub mod trace;
 pub mod wire;
 

@@ -1,16 +1,16 @@
-//! Pushes overload back to publishers: each API has a [`PublishWindow`], and publishes wait for room in it.
+//! Pushes overload back to publishers: publishes wait for their [`Admission`].
 //!
 //! A call of a backend waits briefly, and is then rejected. Streams and clients are slowed instead: they are not read while
 //! their publishes wait. Those of clients also wait for the end of a pause, and then pass the [`OwnerCheck`].
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::failures::FailureReason;
-use posthorn_cluster::cell_link;
+use posthorn_cluster::cell_link::Room;
 use posthorn_cluster::directory::Directory;
 use posthorn_consensus::Consensus;
+use posthorn_core::admission::{Admission, Node, Offer, Origin, Permit, Rejection, Step};
 use posthorn_core::delivery::host::BoxThen;
 use posthorn_core::delivery::owner_check::OwnerCheck;
 use posthorn_routing::stages::request_record::set_connection;
@@ -18,37 +18,27 @@ use posthorn_runtime::load::Load;
 use posthorn_runtime::telemetry::{
     GaugeGuard, HotGroups, Metrics, SpanKind, StageMetrics, TraceSpan,
 };
-use posthorn_types::connection::outbox::Progress;
 use posthorn_types::connection::recent::IdempotencyKey;
-use posthorn_types::ids::ConnectionId;
-use posthorn_types::limits::publish_window::{PublishWindow, Ticket, WINDOW, cost};
-use posthorn_types::limits::topic_sizes::TopicSizes;
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::content::Content;
-use posthorn_types::message::outcome::{Answered, DeliverError, Reached};
+use posthorn_types::message::outcome::{Answered, DeliverError, Outcome, Reached};
 use posthorn_types::message::post::{Body, Post};
-use posthorn_types::message::topic::{Audience, Topic, TopicId};
+use posthorn_types::message::topic::{Audience, Topic};
 use posthorn_types::sync::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::delivery::ConnectionHandle;
 use crate::delivery::Delivery;
-use crate::delivery::link_shares::{LinkShares, Room, StreamPart, Waiting};
 use crate::delivery::recent_traffic::GroupTraffic;
+use crate::delivery::stream_parts::{Lane, StreamPart, WaitingEnds};
 use crate::delivery::trace;
 use crate::services::{CurrentStages, Services};
 
-/// How long a call of a backend waits for room.
-const CALL_WAIT_MAX: Duration = Duration::from_secs(1);
-/// A publisher that waits longer is slowed noticeably.
-const NOTICEABLE: Duration = Duration::from_millis(250);
-/// How often to look for room, and for publishes that are late.
+/// How often to look for room.
 const ROOM_INTERVAL: Duration = Duration::from_millis(5);
-const LATE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time to publish a client's message, once it has begun. It outlasts a pause of the default length.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(65);
-/// A client may have this many publishes waiting, however many others wait. Its socket is no longer read before that.
-const CLIENT_ALLOWANCE: usize = 4096;
+const LINK_FULL: &str = "a link to another cell is full, so a publish was rejected";
 const DROPPED: &str = "the link is too slow, so a message of a client that has left was dropped";
 
 pub type AudienceResponder = BoxThen<Result<Reached, DeliverError>>;
@@ -64,7 +54,7 @@ pub trait Forwarder: Send + Sync {
     ) -> AudienceResponder;
 
     /// Of the API's fullest link. It is called under the lock of the admission.
-    fn room(&self, api: &str) -> cell_link::Room;
+    fn room(&self, api: &str) -> Room;
 }
 
 pub struct Publishers {
@@ -73,7 +63,7 @@ pub struct Publishers {
     stages: CurrentStages,
     delivery: Arc<Delivery>,
     forwarder: Arc<dyn Forwarder>,
-    link_shares: LinkShares,
+    waiting_ends: WaitingEnds,
     consensus: Consensus,
     load: Arc<Load>,
     state: Mutex<State>,
@@ -94,49 +84,33 @@ pub enum Source {
     OtherCell {
         deadline: Instant,
     },
-    /// Streams do not move with a connection. So their ends are published even after it has moved.
     Client {
         sender: Arc<ConnectionHandle>,
-        ends_stream: bool,
+        frame_bytes: usize,
+        part: Option<StreamPart>,
     },
 }
 
 #[derive(Default)]
 struct State {
-    sizes: TopicSizes,
+    admission: Admission<Publish>,
     hot_groups: HotGroups,
-    /// By API.
-    windows: HashMap<Arc<str>, PublishWindow<Sender, (Publish, GaugeGuard)>>,
-}
-
-/// Senders take turns. Backends have one turn for each topic, which keeps its order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Sender {
-    Backends(TopicId),
-    Client(ConnectionId),
 }
 
 struct Publish {
     request: AudienceRequest,
-    topic: TopicId,
-    payload_bytes: usize,
     source: Source,
-    received_at: Instant,
     respond: AudienceResponder,
     /// None if a reload has removed the stage.
     stage: Option<Arc<StageMetrics>>,
-    forwarder: Option<Arc<dyn Forwarder>>,
+    waiting: Option<GaugeGuard>,
 }
 
-/// A publish that the nodes have not answered yet.
-struct Begun {
-    topic: Topic,
-    id: TopicId,
-    payload_bytes: usize,
-    charge: Option<Ticket>,
-    at: Instant,
-    /// Its answer waits only for nodes, and not for clients.
-    awaits_nodes: bool,
+/// The cells that a request goes to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    OfStage,
+    OwnCell,
 }
 
 /// A message of a client for a group.
@@ -163,7 +137,7 @@ impl Publishers {
             stages: services.stages.clone(),
             delivery: delivery.clone(),
             forwarder,
-            link_shares: LinkShares::new(services.consensus.replica().clone()),
+            waiting_ends: WaitingEnds::default(),
             consensus: services.consensus.clone(),
             load: services.load.clone(),
             state: Mutex::default(),
@@ -183,10 +157,8 @@ impl Publishers {
         if let Some(span) = span.recording() {
             set_connection(span, &sender.info);
         }
-        let ends_stream = matches!(part, Some(StreamPart::End { .. }));
-        let source = Source::Client { sender: sender.clone(), ends_stream };
-        let content_bytes = content.payload.len() + content.stream.as_deref().map_or(0, str::len);
-        let mut request = AudienceRequest {
+        let source = Source::Client { sender: sender.clone(), frame_bytes, part };
+        let request = AudienceRequest {
             topic: sender.topic(Audience::Group(group)),
             except: no_echo.then_some(sender.info.connection).into_iter().collect(),
             filter: None,
@@ -206,51 +178,7 @@ impl Publishers {
             drop(span);
             respond(reached);
         };
-        let Topic { api, stage, .. } = &request.topic;
-        if !self.stages.load().named(api, stage).is_some_and(|stage| stage.topics.spans_cells) {
-            part.iter().for_each(StreamPart::begin);
-            return self.send(request, source, Box::new(respond));
-        }
-        let api = api.clone();
-        let this = self.clone();
-        let counted = GaugeGuard::new(&self.load.metrics.publishes_waiting);
-        let received_at = Instant::now();
-        let own_part = part.clone();
-        let begin = move |room: Result<Room, DeliverError>| {
-            drop(counted);
-            let room = match room {
-                Ok(room) => room,
-                Err(error) => {
-                    this.on_dropped(&request.topic, error, received_at);
-                    return respond(Err(error));
-                }
-            };
-            let respond = move |reached: Result<Reached, DeliverError>| {
-                let has_reached_all =
-                    reached.as_ref().is_ok_and(|own| own.absent_cells().is_none());
-                respond(reached);
-                room.end(has_reached_all);
-            };
-            if let Some(end) = own_part.and_then(|part| part.replacement())
-                && let Command::Post(Post { body: Body::Typed(content), .. }) = &mut request.command
-            {
-                content.stream = Some(end);
-            }
-            this.send(request, source, Box::new(respond));
-        };
-        let waiting = Waiting { sender: sender.clone(), part, begin: Box::new(begin) };
-        self.link_shares.begin(&api, frame_bytes.max(content_bytes), waiting);
-    }
-
-    /// A client's publish has waited for other cells, and its connection has ended.
-    fn on_dropped(&self, topic: &Topic, error: DeliverError, received_at: Instant) {
-        self.metrics.publishes.on_published(&Err(error), received_at.elapsed());
-        let stages = self.stages.load();
-        let Some(stage) = stages.named(&topic.api, &topic.stage) else { return };
-        stage.metrics.on_published(&Err(error));
-        if error == DeliverError::Overloaded {
-            stage.on_failure(Some("sendToGroup"), FailureReason::CellUnreachable, DROPPED);
-        }
+        self.send(request, source, Box::new(respond));
     }
 
     /// Sends a request to all connections of its topic, when it is its turn. If its stage says so, also to those of other cells.
@@ -260,7 +188,7 @@ impl Publishers {
         source: Source,
         respond: AudienceResponder,
     ) {
-        self.admit(request, source, Some(&self.forwarder), respond);
+        self.admit(request, source, Reach::OfStage, respond);
     }
 
     /// The same, but never to other cells.
@@ -270,248 +198,260 @@ impl Publishers {
         source: Source,
         respond: AudienceResponder,
     ) {
-        self.admit(request, source, None, respond);
+        self.admit(request, source, Reach::OwnCell, respond);
+    }
+
+    /// Whether a publish that [`Publishers::send_within_cell`] has got by then may still wait for its turn.
+    pub fn may_hold(&self, topic: &Topic, received_by: Instant) -> bool {
+        self.state.lock().admission.may_hold(&topic.api, topic.id(), received_by)
     }
 
     fn admit(
         self: &Arc<Publishers>,
         mut request: AudienceRequest,
         source: Source,
-        forwarder: Option<&Arc<dyn Forwarder>>,
-        respond: AudienceResponder,
+        reach: Reach,
+        mut respond: AudienceResponder,
     ) {
         let stages = self.stages.load();
         let stage = stages.named(&request.topic.api, &request.topic.stage);
-        let spans_cells = stage.is_some_and(|stage| stage.topics.spans_cells);
-        let forwarder = forwarder.filter(|_| spans_cells).cloned();
+        let spans = reach == Reach::OfStage && stage.is_some_and(|stage| stage.topics.spans_cells);
         let stage = stage.map(|stage| stage.metrics.clone());
         drop(stages);
         let Some(post) = request.command.post() else {
             let deadline = source.deadline();
-            let respond = forward(forwarder, &mut request, deadline, respond);
+            if spans {
+                respond = self.forwarder.forward(&mut request, deadline, respond);
+            }
             return self.delivery.publisher.send(request, deadline, None, respond);
         };
-        let topic = request.topic.id();
-        let payload_bytes = post.body.bytes();
-        let now = Instant::now();
-        let (sender, allowance) = match &source {
-            Source::Client { sender, .. } => {
-                (Sender::Client(sender.info.connection), CLIENT_ALLOWANCE)
-            }
-            Source::Call { .. } | Source::Stream { .. } | Source::OtherCell { .. } => {
-                (Sender::Backends(topic), 0)
-            }
-        };
         let api = request.topic.api.clone();
-        let publish = Publish {
-            request,
-            topic,
-            payload_bytes,
-            source,
-            received_at: now,
-            respond,
-            stage,
-            forwarder,
+        let offer = Offer {
+            origin: source.origin(spans),
+            topic: request.topic.id(),
+            is_for_user: matches!(request.topic.audience, Audience::User(_)),
+            payload_bytes: post.body.bytes(),
+            link_bytes: spans.then(|| content_bytes(&post.body)),
+            progress: post.progress,
+            received_at: Instant::now(),
+            publish: Publish { request, source, respond, stage, waiting: None },
         };
-        let is_paused = self.is_paused();
         let mut state = self.state.lock();
-        if matches!(publish.request.topic.audience, Audience::Group(_))
-            && state.hot_groups.on_publish(now, topic)
-            && let Some(stage) = &publish.stage
+        if matches!(offer.publish.request.topic.audience, Audience::Group(_))
+            && state.hot_groups.on_publish(offer.received_at, offer.topic)
+            && let Some(stage) = &offer.publish.stage
         {
             stage.on_hot_group();
         }
-        let is_full = state.windows.get_mut(&api).is_some_and(|window| !window.has_room(now));
-        // A topic of unknown size must not pass as a small one.
-        let waits = is_full && state.sizes.last(topic).is_none() && !publish.is_for_user();
-        let cost = if waits { Some(WINDOW) } else { self.cost_of(&mut state.sizes, now, &publish) };
-        if !state.windows.contains_key(&api) {
-            // Callers may name any API.
-            state.windows.retain(|_, window| !window.is_idle(now));
-        }
-        let window = state.windows.entry(api.clone()).or_default();
-        if !is_paused && window.admits(now, sender, cost) {
-            let charge = cost.map(|cost| window.charge(now, cost, publish.progress()));
-            drop(state);
-            return self.begin(publish, charge);
-        }
-        let is_first = !window.has_queues();
-        let queued = window.wait(
-            sender,
-            allowance,
-            (publish, GaugeGuard::new(&self.load.metrics.publishes_waiting)),
-        );
+        let step = state.admission.offer(&**self, &api, offer);
         drop(state);
-        match queued {
-            Ok(()) if is_first => drop(tokio::spawn(self.clone().serve(api))),
-            Ok(()) => (),
-            Err((publish, _)) => self.reject(publish),
+        match step {
+            Step::Begin(offer, permit) => self.begin(offer, permit),
+            Step::Reject(offers, why) => offers.into_iter().for_each(|own| self.reject(own, why)),
+            Step::Wait => drop(tokio::spawn(self.clone().serve(api))),
+            Step::Done => (),
         }
     }
 
     /// Begins the publishes of an API that wait, until there are none.
     async fn serve(self: Arc<Publishers>, api: Arc<str>) {
-        let mut checked_at = Instant::now();
         loop {
-            let (answered, now, is_paused) =
-                (self.answered.notified(), Instant::now(), self.is_paused());
-            let (mut late, mut next) = (Vec::new(), None);
-            let is_done = {
-                let State { sizes, windows, .. } = &mut *self.state.lock();
-                let Some(window) = windows.get_mut(&api) else { return };
-                if now >= checked_at + LATE_INTERVAL {
-                    checked_at = now;
-                    if self.delivery.publisher.has_silent_peer() {
-                        window.on_silent_node();
-                    }
-                    late = window
-                        .take_late(..=Sender::Backends(TopicId(u64::MAX)), |(publish, _)| {
-                            publish.is_late(now)
-                        });
-                }
-                if !is_paused && let Some((publish, _)) = window.take_next(now) {
-                    let cost = self.cost_of(sizes, now, &publish);
-                    let charge = cost.map(|cost| window.charge(now, cost, publish.progress()));
-                    next = Some((publish, charge));
-                }
-                !window.has_queues()
-            };
-            late.into_iter().for_each(|(publish, _)| self.reject(publish));
-            match next {
-                Some((publish, charge)) => {
-                    if charge.is_some() && now > publish.received_at + NOTICEABLE {
+            let answered = self.answered.notified();
+            let now = Instant::now();
+            let step = self.state.lock().admission.poll(now, &*self, &api);
+            match step {
+                Step::Begin(offer, permit) => {
+                    if permit.is_slowed {
                         self.load.on_publisher_slowed();
                     }
-                    self.begin(publish, charge);
+                    self.begin(offer, permit);
                     tokio::task::yield_now().await;
                 }
-                None if is_done => return,
-                None => drop(tokio::time::timeout(ROOM_INTERVAL, answered).await),
+                Step::Reject(offers, why) => {
+                    offers.into_iter().for_each(|own| self.reject(own, why))
+                }
+                Step::Wait => drop(tokio::time::timeout(ROOM_INTERVAL, answered).await),
+                Step::Done => return,
             }
         }
     }
 
-    fn cost_of(&self, sizes: &mut TopicSizes, now: Instant, publish: &Publish) -> Option<u64> {
-        let cost = |members| cost(members, publish.payload_bytes, self.load.is_behind());
-        match sizes.estimate(now, publish.topic) {
-            Some(members) => cost(members),
-            None if publish.is_for_user() => cost(1),
-            // The answer is late for another reason than the size.
-            None if self.delivery.publisher.has_silent_peer() => cost(sizes.last(publish.topic)?),
-            // A few may begin before the size is known.
-            None => {
-                let guess = cost(self.consensus.replica().read(Directory::len));
-                guess.map(|cost| cost.min(WINDOW / 8)).max(cost(sizes.last(publish.topic)?))
-            }
-        }
-    }
-
-    fn begin(self: &Arc<Publishers>, publish: Publish, charge: Option<Ticket>) {
-        let Publish {
-            mut request,
-            topic,
-            payload_bytes,
-            source,
-            respond,
-            received_at,
-            stage,
-            forwarder,
-        } = publish;
-        let begun = Begun {
-            topic: request.topic.clone(),
-            id: topic,
-            payload_bytes,
-            charge,
-            at: Instant::now(),
-            awaits_nodes: request
-                .command
-                .post()
-                .is_some_and(|post| post.progress == Progress::Accepted),
+    fn begin(self: &Arc<Publishers>, mut offer: Offer<Publish>, permit: Permit) {
+        offer.publish.waiting = None;
+        let Source::Client { sender, part, .. } = &offer.publish.source else {
+            return self.deliver(offer, permit, Ok(()));
         };
-        let publishers = self.clone();
-        let settle =
-            move |reached: &Result<Reached, DeliverError>| publishers.settle(begun, reached);
+        let sender = sender.clone();
+        let part = part.clone();
+        part.iter().for_each(StreamPart::on_admitted);
+        if offer.link_bytes.is_none() {
+            return self.check_owner(&sender, offer, permit);
+        }
+        if is_silenced(&sender) {
+            part.iter().for_each(StreamPart::cut_short);
+            if !part.as_ref().is_some_and(StreamPart::is_owed) {
+                return self.deliver(offer, permit, Err(DeliverError::Gone));
+            }
+        }
+        let this = self.clone();
+        let lane = (sender.info.connection, offer.topic);
+        self.waiting_ends.pass(lane, part.clone(), move |()| {
+            if let Some(part) = part {
+                offer.publish = this.follow_part(lane, part, offer.publish);
+            }
+            this.check_owner(&sender, offer, permit);
+        });
+    }
+
+    /// Notes the result of a piece, or gives an end the error of its stream.
+    fn follow_part(
+        self: &Arc<Publishers>,
+        lane: Lane,
+        part: StreamPart,
+        mut publish: Publish,
+    ) -> Publish {
+        if let Some(end) = part.on_sent()
+            && let Command::Post(Post { body: Body::Typed(content), .. }) =
+                &mut publish.request.command
+        {
+            content.stream = Some(end);
+        }
+        let this = self.clone();
+        let respond = publish.respond;
+        publish.respond = Box::new(move |total| {
+            part.on_result(&total);
+            this.waiting_ends.release(lane);
+            respond(total);
+        });
+        publish
+    }
+
+    fn check_owner(
+        self: &Arc<Publishers>,
+        sender: &Arc<ConnectionHandle>,
+        offer: Offer<Publish>,
+        permit: Permit,
+    ) {
+        let this = self.clone();
+        let ends_stream = matches!(offer.publish.source.part(), Some(StreamPart::End { .. }));
+        let deliver = move |permitted: Answered| match permitted {
+            // Streams do not move with a connection. So their ends are published even after it has moved.
+            Err(DeliverError::MOVED) if ends_stream => this.deliver(offer, permit, Ok(())),
+            permitted => this.deliver(offer, permit, permitted.map(drop)),
+        };
+        OwnerCheck::in_order(sender, Box::new(deliver));
+    }
+
+    /// Sends a publish, or fails it with the error in `permitted`. Both return its room.
+    fn deliver(self: &Arc<Publishers>, offer: Offer<Publish>, permit: Permit, permitted: Outcome) {
+        let Offer { payload_bytes, link_bytes, received_at, publish, .. } = offer;
+        let Publish { mut request, source, mut respond, stage, .. } = publish;
+        // A client's wait for the owner check may have lasted a whole pause.
+        let deadline = source.deadline();
+        if link_bytes.is_some() {
+            let this = self.clone();
+            let api = request.topic.api.clone();
+            respond = Box::new(move |total| {
+                this.state.lock().admission.on_ended(&api, permit);
+                this.answered.notify_waiters();
+                respond(total);
+            });
+            if permitted.is_ok() {
+                respond = self.forwarder.forward(&mut request, deadline, respond);
+            }
+        }
+        let this = self.clone();
+        let topic = request.topic.clone();
+        let settle = move |reached: &Result<Reached, DeliverError>| {
+            let now = Instant::now();
+            let reached = reached.as_ref().ok();
+            this.traffic.on_published(
+                now,
+                &topic,
+                payload_bytes,
+                reached.map_or(0, |own| own.accepted),
+            );
+            if this.state.lock().admission.on_settled(now, &*this, &topic.api, permit, reached) {
+                this.answered.notify_waiters();
+            }
+        };
         let metrics = self.metrics.clone();
         // Each cell counts its own part.
-        let counted = move |respond: AudienceResponder| {
-            move |reached: Result<Reached, DeliverError>| {
-                metrics.publishes.on_published(&reached, received_at.elapsed());
-                stage.iter().for_each(|stage| stage.on_published(&reached));
-                respond(reached);
+        let respond = move |reached: Result<Reached, DeliverError>| {
+            metrics.publishes.on_published(&reached, received_at.elapsed());
+            stage.iter().for_each(|stage| stage.on_published(&reached));
+            respond(reached);
+        };
+        if let Err(error) = permitted {
+            settle(&Err(error));
+            return respond(Err(error));
+        }
+        let owner = source.client().map(|sender| sender.owner);
+        self.delivery.publisher.send_and_settle(request, deadline, owner, respond, settle);
+    }
+
+    fn reject(&self, offer: Offer<Publish>, rejection: Rejection) {
+        let Publish { request: AudienceRequest { topic, .. }, source, respond, stage, .. } =
+            offer.publish;
+        let record = |route, error| {
+            if let Some(stage) = self.stages.load().named(&topic.api, &topic.stage) {
+                stage.on_failure(route, FailureReason::CellUnreachable, error);
             }
         };
-        match source {
-            Source::Client { sender, ends_stream } => {
-                let (delivery, owner) = (self.delivery.clone(), sender.owner);
-                let publish = move |permitted: Answered| match permitted {
-                    Err(error) if !(error == DeliverError::MOVED && ends_stream) => {
-                        settle(&Err(error));
-                        counted(respond)(Err(error));
-                    }
-                    _ => {
-                        // The wait for the permit may have lasted a whole pause.
-                        let deadline = Instant::now() + PUBLISH_TIMEOUT;
-                        let respond = counted(forward(forwarder, &mut request, deadline, respond));
-                        delivery.publisher.send_and_settle(
-                            request,
-                            deadline,
-                            Some(owner),
-                            respond,
-                            settle,
-                        );
-                    }
-                };
-                OwnerCheck::in_order(&sender, Box::new(publish));
+        let refusal = Err(match rejection {
+            Rejection::Paused => DeliverError::NO_QUORUM,
+            Rejection::WindowFull => {
+                self.load.on_publisher_slowed();
+                self.load.metrics.publishes_refused.increment(1);
+                DeliverError::Overloaded
             }
-            Source::Call { deadline }
-            | Source::Stream { deadline, .. }
-            | Source::OtherCell { deadline } => {
-                let respond = counted(forward(forwarder, &mut request, deadline, respond));
-                self.delivery.publisher.send_and_settle(request, deadline, None, respond, settle);
+            Rejection::LinkFull => {
+                record(None, LINK_FULL);
+                self.load.metrics.publishes_refused.increment(1);
+                DeliverError::Overloaded
             }
-        }
+            Rejection::Abandoned => {
+                record(Some("sendToGroup"), DROPPED);
+                DeliverError::Overloaded
+            }
+        });
+        source.part().into_iter().for_each(StreamPart::cut_short);
+        self.metrics.publishes.on_published(&refusal, offer.received_at.elapsed());
+        stage.iter().for_each(|stage| stage.on_published(&refusal));
+        self.traffic.on_published(Instant::now(), &topic, offer.payload_bytes, 0);
+        respond(refusal);
     }
+}
 
-    /// Learns the topic's size from the answers, and charges the window for the real cost.
-    fn settle(&self, begun: Begun, reached: &Result<Reached, DeliverError>) {
-        let Begun { topic, id, payload_bytes, charge, at, awaits_nodes } = begun;
-        let now = Instant::now();
-        let deliveries = reached.as_ref().map_or(0, |reached| reached.accepted);
-        self.traffic.on_published(now, &topic, payload_bytes, deliveries);
-        let mut state = self.state.lock();
-        let Reached { mut members_seen, mut busy, nodes_unknown, .. } =
-            *reached.as_ref().unwrap_or(&Reached::default());
-        if reached.as_ref().is_ok_and(|own| own.nodes_unknown == 0 && !own.is_outdated) {
-            state.sizes.on_reached(now, id, members_seen);
-        } else if nodes_unknown > 0 && awaits_nodes && !self.delivery.publisher.has_silent_peer() {
-            // That node is still at work, perhaps for as long again.
-            members_seen = members_seen.max(state.sizes.last(id).unwrap_or(0));
-            busy = busy.max(now - at);
-        }
-        if let Some(cost) = cost(members_seen, payload_bytes, charge.is_some()) {
-            let window = state.windows.entry(topic.api).or_default();
-            let ticket = charge.unwrap_or_else(|| window.charge(now, cost, Progress::Accepted));
-            window.on_answered(now, ticket, cost, busy);
-            self.answered.notify_waiters();
-        }
-    }
-
-    fn reject(&self, publish: Publish) {
-        let refusal =
-            Err(if self.is_paused() { DeliverError::NO_QUORUM } else { DeliverError::Overloaded });
-        if refusal == Err(DeliverError::Overloaded) {
-            self.load.on_publisher_slowed();
-            self.load.metrics.publishes_refused.increment(1);
-        }
-        self.metrics.publishes.on_published(&refusal, publish.received_at.elapsed());
-        publish.stage.iter().for_each(|stage| stage.on_published(&refusal));
-        self.traffic.on_published(Instant::now(), &publish.request.topic, publish.payload_bytes, 0);
-        (publish.respond)(refusal);
-    }
-
+impl Node<Publish> for Publishers {
     fn is_paused(&self) -> bool {
         let lease = self.consensus.lease();
         lease.is_paused() && !lease.serves_without_quorum()
+    }
+
+    fn is_behind(&self) -> bool {
+        self.load.is_behind()
+    }
+
+    fn has_silent_peer(&self) -> bool {
+        self.delivery.publisher.has_silent_peer()
+    }
+
+    fn connections(&self) -> u64 {
+        self.consensus.replica().read(Directory::len)
+    }
+
+    fn room(&self, api: &str) -> Room {
+        self.forwarder.room(api)
+    }
+
+    fn is_abandoned(&self, Publish { source, .. }: &Publish) -> bool {
+        !source.part().is_some_and(StreamPart::is_owed)
+            && source.client().is_some_and(|sender| sender.read(|session| session.is_over()))
+    }
+
+    fn on_waiting(&self, publish: &mut Publish) {
+        publish.waiting = Some(GaugeGuard::new(&self.load.metrics.publishes_waiting));
     }
 }
 
@@ -525,37 +465,38 @@ impl Source {
             Source::Client { .. } => Instant::now() + PUBLISH_TIMEOUT,
         }
     }
+
+    fn origin(&self, spans_cells: bool) -> Origin {
+        match *self {
+            Source::Call { deadline } => Origin::Call { deadline },
+            Source::Stream { deadline, .. } | Source::OtherCell { deadline } => {
+                Origin::Stream { deadline }
+            }
+            Source::Client { ref sender, frame_bytes, .. } => {
+                let user = spans_cells.then(|| sender.user_id()).flatten();
+                Origin::Client { connection: sender.info.connection, user, frame_bytes }
+            }
+        }
+    }
+
+    fn client(&self) -> Option<&ConnectionHandle> {
+        let Source::Client { sender, .. } = self else { return None };
+        Some(sender)
+    }
+
+    fn part(&self) -> Option<&StreamPart> {
+        let Source::Client { part, .. } = self else { return None };
+        part.as_ref()
+    }
 }
 
-impl Publish {
-    fn progress(&self) -> Progress {
-        self.request.command.post().map_or(Progress::Accepted, |post| post.progress)
-    }
-
-    fn is_for_user(&self) -> bool {
-        matches!(self.request.topic.audience, Audience::User(_))
-    }
-
-    /// Half of a backend's time is left for the delivery.
-    fn is_late(&self, now: Instant) -> bool {
-        let half = |deadline: Instant| (deadline - self.received_at) / 2;
-        let wait_max = match self.source {
-            Source::Call { deadline } => half(deadline).min(CALL_WAIT_MAX),
-            Source::Stream { deadline, .. } | Source::OtherCell { deadline } => half(deadline),
-            Source::Client { .. } => return false,
-        };
-        now > self.received_at + wait_max
-    }
+/// A ban or a close must silence a client, also if the link is far behind. A ban cannot close one that has left.
+fn is_silenced(sender: &Arc<ConnectionHandle>) -> bool {
+    sender.read(|session| session.is_closed_by_backend())
+        || sender.read(|session| session.is_over()) && sender.is_banned()
 }
 
-fn forward(
-    forwarder: Option<Arc<dyn Forwarder>>,
-    request: &mut AudienceRequest,
-    deadline: Instant,
-    respond: AudienceResponder,
-) -> AudienceResponder {
-    match forwarder {
-        Some(forwarder) => forwarder.forward(request, deadline, respond),
-        None => respond,
-    }
+fn content_bytes(body: &Body) -> usize {
+    let Body::Typed(content) = body else { return body.bytes() };
+    content.payload.len() + content.stream.as_deref().map_or(0, str::len)
 }

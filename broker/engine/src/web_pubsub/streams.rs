@@ -15,8 +15,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::backends::in_flight::InFlight;
 use crate::delivery::ConnectionHandle;
-use crate::delivery::link_shares::StreamPart;
 use crate::delivery::publishers::{GroupMessage, Publishers};
+use crate::delivery::stream_parts::StreamPart;
 use crate::web_pubsub::client::hub_of;
 
 #[derive(Clone)]
@@ -123,6 +123,11 @@ impl GroupStreams {
         let answer = match ended {
             None => requests::stream_closed(id, Some(&not_found())),
             Some((Stream { group, no_echo, next, .. }, progress)) => {
+                let hole =
+                    StreamError::new("InternalServerError", "a piece has not reached all members");
+                let error = error.or(progress.has_hole().then_some(&hole));
+                let incomplete =
+                    error.is_none().then(|| requests::end_of_stream(id, next, Some(&hole)).into());
                 let end = requests::end_of_stream(id, next, error);
                 let cancelled = requests::end_of_stream(id, next, Some(&sender_left())).into();
                 let message = GroupMessage {
@@ -131,7 +136,7 @@ impl GroupStreams {
                     no_echo,
                     key: None,
                     frame_bytes: request.as_ref().map_or(0, |own| own.message.payload.len()),
-                    part: Some(StreamPart::End { progress, cancelled }),
+                    part: Some(StreamPart::End { progress, cancelled, incomplete }),
                 };
                 self.publishers.publish_from(handle, message, |_| drop(request));
                 requests::stream_closed(id, error.filter(|error| error.name != USER_ERROR))
@@ -168,7 +173,13 @@ impl GroupStreams {
 fn unpublished(error: DeliverError) -> String {
     match error {
         DeliverError::History(cause) => format!("a piece could not be published: {cause}"),
-        _ => "a piece could not be published".to_owned(),
+        DeliverError::Gone
+        | DeliverError::TooSlow
+        | DeliverError::KeyReused
+        | DeliverError::TooManyGroups
+        | DeliverError::Overloaded
+        | DeliverError::Unavailable(_)
+        | DeliverError::Unknown => "a piece could not be published".to_owned(),
     }
 }
 

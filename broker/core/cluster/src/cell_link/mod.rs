@@ -383,6 +383,8 @@ impl<Q: Clone, R> Link<Q, R> {
         let current = self.current();
         if self.state == State::Down {
             Room::Unlimited
+        } else if self.calls >= CALLS_MAX / 2 || self.bytes >= BYTES_MAX / 2 {
+            Room::Full
         } else if self.queue.bytes() + current.map_or(0, Stream::unread_bytes) < self.window {
             Room::Free { window: self.window }
         } else if current.is_some() && self.streams.values().all(|own| own.health == Health::Heard)

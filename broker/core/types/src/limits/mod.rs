@@ -3,6 +3,5 @@
 pub mod fair_share;
 pub mod key_budget;
 pub mod key_table;
-pub mod publish_window;
 pub mod slots;
 pub mod topic_sizes;

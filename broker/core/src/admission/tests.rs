@@ -1,0 +1,144 @@
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The first letter of a publish names its topic, and its user.
+type Name = &'static str;
+
+struct Scene {
+    admission: Admission<Name>,
+    links: Room,
+    now: Instant,
+    /// The publishes that have begun, or were rejected.
+    log: Vec<String>,
+}
+
+impl Node<Name> for Room {
+    fn is_paused(&self) -> bool {
+        false
+    }
+
+    fn is_behind(&self) -> bool {
+        false
+    }
+
+    fn has_silent_peer(&self) -> bool {
+        false
+    }
+
+    fn connections(&self) -> u64 {
+        1
+    }
+
+    fn room(&self, _: &str) -> Room {
+        *self
+    }
+
+    fn is_abandoned(&self, publish: &Name) -> bool {
+        *publish == "abandoned"
+    }
+}
+
+impl Scene {
+    fn with(links: Room) -> Scene {
+        Scene { admission: Admission::default(), links, now: Instant::now(), log: Vec::new() }
+    }
+
+    fn call(&mut self, name: Name, link_bytes: Option<usize>) {
+        self.offer(Origin::Call { deadline: self.now + 10 * SECOND }, name, link_bytes);
+    }
+
+    fn send(&mut self, name: Name, frame_bytes: usize) {
+        let connection = ConnectionId::from_random([1; 16]);
+        let user = name.get(..1).map(Box::from);
+        self.offer(Origin::Client { connection, user, frame_bytes }, name, Some(1));
+    }
+
+    fn offer(&mut self, origin: Origin, publish: Name, link_bytes: Option<usize>) {
+        let offer = Offer {
+            origin,
+            topic: TopicId(publish.as_bytes()[0].into()),
+            is_for_user: false,
+            payload_bytes: 1,
+            link_bytes,
+            progress: Progress::Accepted,
+            received_at: self.now,
+            publish,
+        };
+        let step = self.admission.offer(&self.links, &"api".into(), offer);
+        self.record(step);
+    }
+
+    /// Returns what has happened since the last call.
+    fn pass(&mut self, time: Duration, links: Room) -> String {
+        self.now += time;
+        self.links = links;
+        while let step @ (Step::Begin(..) | Step::Reject(..)) =
+            self.admission.poll(self.now, &links, "api")
+        {
+            self.record(step);
+        }
+        mem::take(&mut self.log).join(", ")
+    }
+
+    fn record(&mut self, step: Step<Name>) {
+        match step {
+            Step::Begin(offer, _) => self.log.push(offer.publish.into()),
+            Step::Reject(offers, why) => {
+                self.log.extend(offers.iter().map(|offer| format!("{} {why:?}", offer.publish)));
+            }
+            Step::Wait | Step::Done => (),
+        }
+    }
+}
+
+#[test]
+fn backends_and_clients_take_turns_at_a_link_and_delay_no_local_publish() {
+    let mut scene = Scene::with(Room::Full);
+    ["a1", "a2", "a3"].into_iter().for_each(|name| scene.call(name, Some(1)));
+    ["b1", "b2"].into_iter().for_each(|name| scene.send(name, 1));
+    scene.call("a local", None);
+    scene.links = Room::Unlimited;
+    scene.call("c", Some(1));
+    assert_eq!(scene.pass(SECOND, Room::Unlimited), "a local, a1, b1, c, a2, b2, a3");
+}
+
+#[test]
+fn a_call_waits_for_a_second_after_a_stall_and_a_client_without_a_limit() {
+    let for_one = Room::Free { window: 1 };
+    let mut scene = Scene::with(Room::Full);
+    ["a1", "a2", "a3"].into_iter().for_each(|name| scene.call(name, Some(1)));
+    assert_eq!(scene.pass(2 * SECOND, Room::Stalled), "");
+    assert_eq!([(); 3].map(|()| scene.pass(SECOND / 2, for_one)), ["a1", "a2", "a3 LinkFull"]);
+    scene.links = Room::Stalled;
+    scene.call("a4", Some(1));
+    scene.send("b", 1);
+    assert_eq!(scene.pass(6 * SECOND, Room::Stalled), "a4 LinkFull");
+    assert_eq!(scene.pass(60 * SECOND, Room::Unlimited), "b");
+}
+
+#[test]
+fn a_publish_without_an_answer_takes_the_room_of_a_free_link_only_briefly() {
+    let free = Room::Free { window: 1000 };
+    let mut scene = Scene::with(free);
+    ["a", "b"].into_iter().for_each(|name| scene.call(name, Some(1000)));
+    assert_eq!(scene.pass(SECOND / 4, free), "a");
+    assert_eq!(scene.pass(SECOND / 4, free), "b");
+}
+
+#[test]
+fn a_client_has_its_allowance_however_many_others_wait() {
+    let mut scene = Scene::with(Room::Full);
+    (0..=WAITING_MAX).for_each(|_| scene.call("a", Some(1)));
+    (0..=CLIENT_ALLOWANCE).for_each(|_| scene.send("b", 1));
+    assert_eq!(scene.log, ["a LinkFull", "b LinkFull"]);
+}
+
+#[test]
+fn only_a_long_queue_loses_its_abandoned_publishes() {
+    let mut scene = Scene::with(Room::Full);
+    scene.send("abandoned", SWEEP_BYTES / 2);
+    assert_eq!(scene.pass(SECOND, Room::Full), "");
+    scene.send("awaited", SWEEP_BYTES / 2);
+    assert_eq!(scene.pass(SECOND, Room::Unlimited), "abandoned Abandoned, awaited");
+}

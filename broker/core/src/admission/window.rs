@@ -1,0 +1,114 @@
+//! Admits the publishes of one API at one node by their cost.
+//!
+//! A publish occupies a part of the window until its nodes have answered, and then for as long as they say that they are
+//! behind. So the rate follows the slowest node.
+//!
+//! * A publish that waits for a silent node, or for its clients, occupies the window only briefly.
+//! * No single publish fills the window, however many members it has.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use posthorn_types::connection::outbox::Progress;
+
+use crate::admission::Ticket;
+
+/// Room for several broadcasts, so that a client gets them with one write.
+pub(super) const WINDOW: u64 = 64 * 1024 * 1024;
+/// Publishes that cost less need no room unless the node is behind. Then they cost this much.
+const SMALL: u64 = WINDOW / 1024;
+/// The cost of queueing a message for a client, in bytes of payload.
+const MEMBER_COST: u64 = 256;
+/// How long a publish without an answer occupies the window, unless the nodes are known to work on it.
+const UNANSWERED_MAX: Duration = Duration::from_secs(1);
+const BUSY_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct PublishWindow {
+    charges: BTreeMap<Ticket, Charge>,
+    used: u64,
+}
+
+#[derive(Debug)]
+struct Charge {
+    cost: u64,
+    until: Instant,
+    /// It stays beyond `until`.
+    awaits_nodes: bool,
+}
+
+/// None if the publish needs no room in the window.
+pub(super) fn cost(members: u64, payload_bytes: usize, is_behind: bool) -> Option<u64> {
+    let cost = members.saturating_mul(payload_bytes as u64 + MEMBER_COST);
+    (is_behind || cost >= SMALL).then_some(cost.clamp(SMALL, WINDOW / 2))
+}
+
+impl PublishWindow {
+    /// The publishes that have begun may be waiting for a node that is dead.
+    pub(super) fn on_silent_node(&mut self) {
+        self.charges.values_mut().for_each(|charge| charge.awaits_nodes = false);
+    }
+
+    /// A publish begins, whose sender waits for this progress.
+    pub(super) fn charge(&mut self, now: Instant, ticket: Ticket, cost: u64, progress: Progress) {
+        let awaits_nodes = progress == Progress::Accepted;
+        self.used += cost;
+        self.charges.insert(ticket, Charge { cost, until: now + UNANSWERED_MAX, awaits_nodes });
+    }
+
+    /// All nodes have answered. The slowest is behind by `busy`.
+    pub(super) fn on_answered(&mut self, now: Instant, ticket: Ticket, cost: u64, busy: Duration) {
+        self.used -= self.charges.remove(&ticket).map_or(0, |charge| charge.cost);
+        if !busy.is_zero() {
+            self.used += cost;
+            self.charges.insert(
+                ticket,
+                Charge { cost, until: now + busy.min(BUSY_MAX), awaits_nodes: false },
+            );
+        }
+    }
+
+    /// Whether it holds nothing any more.
+    pub(super) fn is_idle(&mut self, now: Instant) -> bool {
+        self.expire(now);
+        self.charges.is_empty()
+    }
+
+    pub(super) fn has_room(&mut self, now: Instant) -> bool {
+        if self.used >= WINDOW {
+            self.expire(now);
+        }
+        self.used < WINDOW
+    }
+
+    fn expire(&mut self, now: Instant) {
+        self.charges.retain(|_, charge| now < charge.until || charge.awaits_nodes);
+        self.used = self.charges.values().map(|charge| charge.cost).sum();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_publish_occupies_the_window_until_its_nodes_have_caught_up_or_seem_dead() {
+        let mut window = PublishWindow::default();
+        let now = Instant::now();
+        let busy = Duration::from_secs(2);
+        window.charge(now, Ticket(1), WINDOW, Progress::Accepted);
+        assert!(!window.has_room(now + UNANSWERED_MAX * 9), "slow is not dead");
+        window.on_silent_node();
+        let now = now + UNANSWERED_MAX;
+        assert!(window.has_room(now));
+        window.on_answered(now, Ticket(1), WINDOW, busy);
+        assert!(!window.has_room(now + busy / 2));
+        assert!(window.is_idle(now + busy));
+    }
+
+    #[test]
+    fn no_broadcast_fills_the_window_and_a_small_one_counts_only_at_a_node_that_is_behind() {
+        assert_eq!(cost(1_000_000, 100_000, false), Some(WINDOW / 2));
+        assert_eq!([cost(3, 1000, false), cost(3, 1000, true)], [None, Some(SMALL)]);
+    }
+}
