@@ -5,6 +5,7 @@
 //! * No call is forwarded again. One for a connection is performed only if its ID is of this cell.
 //! * It reaches a connection only if both its original caller and the link's principal may.
 //! * If only the link's principal lacks the permission, the answer says so. It never says that the connection is gone.
+//! * The account pays for a call only in the cell where it enters. A rejection here would come after its effect there.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +16,6 @@ use posthorn_auth::principal::Verb;
 use posthorn_auth::scope::Scope;
 use posthorn_base::batch;
 use posthorn_cluster::cell_link::may_read;
-use posthorn_core::delivery::host::Then;
 use posthorn_engine::cells::wire;
 use posthorn_engine::delivery::wire::for_cells::decode_for_connection;
 use posthorn_engine::gateway::{Found, Gateway};
@@ -28,7 +28,11 @@ use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::command::{AudienceRequest, Command, ConnectionRequest};
 use posthorn_types::message::outcome::{Answered, CommandResult, DeliverError};
 use posthorn_types::message::topic::{Audience, Topic};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
+use crate::cells::barrier::Barrier;
+use crate::cells::replies::{Reply, Slot};
 use crate::cells::stage_calls::Permitted;
 use crate::connections::TIMEOUT_MAX;
 
@@ -36,8 +40,13 @@ use crate::connections::TIMEOUT_MAX;
 pub(super) struct Performer {
     link: Arc<Link>,
     metrics: CellMetrics,
-    /// Of the last call. None if it was malformed.
-    scope: Option<Scope>,
+    replies: mpsc::Sender<Reply>,
+    /// The stages of the link's principal.
+    permitted: Scope,
+    /// Of the last call. None if its scope was malformed.
+    access: Option<Arc<Access>>,
+    /// Cancelled once the sender may use another stream.
+    pub(super) replaced: CancellationToken,
 }
 
 struct Link {
@@ -48,81 +57,137 @@ struct Link {
 /// A call that is valid and authorized.
 #[expect(clippy::large_enum_variant, reason = "a box would cost each post an allocation")]
 enum Work {
-    Command(ConnectionRequest, Access),
+    Command(ConnectionRequest, Arc<Access>),
     Begun(BoxFuture<'static, CellAnswer>),
 }
 
 /// The connections that a command may reach.
 struct Access {
+    link: Arc<Link>,
     of_caller: Scope,
     of_link: Scope,
+    of_both: Scope,
 }
 
 impl Performer {
-    pub(super) fn new(gateway: Arc<Gateway>, caller: Caller, metrics: CellMetrics) -> Performer {
-        Performer { link: Arc::new(Link { gateway, caller }), metrics, scope: None }
+    pub(super) fn new(
+        gateway: Arc<Gateway>,
+        caller: Caller,
+        metrics: CellMetrics,
+        replies: mpsc::Sender<Reply>,
+    ) -> Performer {
+        Performer {
+            link: Arc::new(Link { gateway, caller }),
+            metrics,
+            replies,
+            permitted: Scope::everyone().within_apis(Arc::default()),
+            access: None,
+            replaced: CancellationToken::new(),
+        }
     }
 
-    /// Begins at once, so calls keep their order. `permitted` has the stages of the link's principal.
-    pub(super) fn perform(
-        &mut self,
-        sent_at: Instant,
-        call: CellCall,
-        permitted: &Scope,
-        respond: impl Then<CellAnswer>,
-    ) {
+    /// Reads the permissions of the link's principal, which a reload may change. None if it has lost them.
+    pub(super) fn authorize(&mut self) -> Option<()> {
+        let permitted = self.link.caller.scope(Verb::Cell).ok()?;
+        if permitted != self.permitted {
+            self.permitted = permitted;
+            self.access = self.access.as_ref().map(|old| self.access_for(old.of_caller.clone()));
+        }
+        Some(())
+    }
+
+    /// Begins at once, so calls keep their order.
+    pub(super) fn perform(&mut self, sent_at: Instant, call: CellCall, mut slot: Slot) {
         if let Some(scope) = call.scope {
-            self.scope = wire::decode_scope(scope);
+            self.access = wire::decode_scope(scope).map(|scope| self.access_for(scope));
         }
         let Some(action) = call.action else {
-            return respond(wire::encode_failure(Failure::Unsupported));
+            return slot.answer(wire::encode_failure(Failure::Unsupported));
         };
         let time_left = Duration::from_millis(call.timeout_ms.into()).min(TIMEOUT_MAX);
         let is_probe = matches!(action, Action::Probe(_));
         if !is_probe && !self.charge() || !may_read(sent_at.elapsed(), time_left) {
-            return respond(wire::encode_answer(&Err(DeliverError::BUSY), None));
+            return slot.answer(wire::encode_answer(&Err(DeliverError::BUSY), None));
         }
         let deadline = sent_at + time_left;
-        match self.accept(action, permitted, deadline) {
-            Err(failure) => respond(wire::encode_failure(failure)),
-            Ok(Work::Command(request, access)) => {
-                self.link.clone().command(request, access, deadline, respond);
+        let (work, barrier) = match self.accept(action, deadline) {
+            Ok(accepted) => accepted,
+            Err(failure) => return slot.answer(wire::encode_failure(failure)),
+        };
+        let barrier = barrier.map(|barrier| (barrier, slot.watch()));
+        match work {
+            Work::Command(request, access) => {
+                access.command(&self.link.gateway, request, deadline, slot)
             }
-            Ok(Work::Begun(answer)) => batch::spawn(async move {
+            Work::Begun(answer) => batch::spawn(async move {
                 let answer = tokio::time::timeout_at(deadline.into(), answer).await;
                 let late = |_| wire::encode_answer(&Err(DeliverError::Unknown), None);
-                respond(answer.unwrap_or_else(late));
+                slot.answer(answer.unwrap_or_else(late));
             }),
+        }
+        if let Some((barrier, answered)) = barrier {
+            batch::spawn(self.report_queued(call.sequence, barrier, answered, deadline));
         }
     }
 
-    /// False if the link's principal or the account is throttled.
+    fn report_queued(
+        &self,
+        sequence: u64,
+        barrier: Barrier,
+        answered: CancellationToken,
+        deadline: Instant,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        let link = self.link.clone();
+        let replaced = self.replaced.clone();
+        let replies = self.replies.clone();
+        let report = answered.run_until_cancelled_owned(async move {
+            replaced.cancelled().await;
+            if barrier.pass(&link.gateway, deadline).await {
+                drop(replies.send(Reply::Queued { sequence }).await);
+            }
+        });
+        report.map(drop)
+    }
+
+    fn access_for(&self, of_caller: Scope) -> Arc<Access> {
+        let of_both = of_caller.clone().and(&self.permitted);
+        Arc::new(Access {
+            link: self.link.clone(),
+            of_caller,
+            of_link: self.permitted.clone(),
+            of_both,
+        })
+    }
+
+    /// False if the link's principal is throttled.
     fn charge(&self) -> bool {
-        let Link { gateway, caller } = &*self.link;
         self.metrics.received.increment(1);
-        caller.take().and_then(|()| gateway.calls.charge_call(caller)).is_ok()
+        self.link.caller.take().is_ok()
     }
 
     fn accept(
         &self,
         action: Action,
-        permitted: &Scope,
         deadline: Instant,
-    ) -> Result<Work, Failure> {
-        let scope = self.scope.as_ref().ok_or(Failure::Unsupported)?;
+    ) -> Result<(Work, Option<Barrier>), Failure> {
+        let access = self.access.as_ref().ok_or(Failure::Unsupported)?;
         let gateway = &self.link.gateway;
         let in_stage = || {
-            let stage = self.stage_of(scope, permitted);
+            let stage = self.stage_of(&access.of_caller);
             stage.map(|stage| Permitted { gateway: gateway.clone(), stage, deadline })
         };
+        let mut barrier = None;
         let begun = match action {
             Action::Command(command) => {
-                let access = Access { of_caller: scope.clone(), of_link: permitted.clone() };
-                return Ok(Work::Command(self.request_of(&command)?, access));
+                let request = self.request_of(&command)?;
+                barrier = Barrier::after_post(&request);
+                return Ok((Work::Command(request, access.clone()), barrier));
             }
             Action::Filtered(filtered) => {
                 let call = in_stage()?;
-                Some(call.command(self.filtered_request(call.stage.clone(), &filtered)?))
+                let request = self.filtered_request(call.stage.clone(), &filtered)?;
+                barrier = Barrier::after_publish(&request);
+                Some(call.command(request))
             }
             Action::Finished(finished) if finished.audience.is_none() => {
                 let connection = ConnectionId::try_from(&*finished.connection_id);
@@ -132,9 +197,15 @@ impl Performer {
             // Some calls could still succeed. They would keep the sender from skipping this cell, whose histories fail.
             _ if gateway.lease().is_paused() => return Err(Failure::NoQuorum),
             Action::Probe(_) => Some(probe(gateway.clone(), deadline).boxed()),
-            action => in_stage()?.begin(action, &self.metrics),
+            action => {
+                if let Action::Audience(command) = &action {
+                    barrier =
+                        wire::awaited_publish(command).as_ref().and_then(Barrier::after_publish);
+                }
+                in_stage()?.begin(action, &self.metrics)
+            }
         };
-        begun.map(Work::Begun).ok_or(Failure::Unsupported)
+        Ok((Work::Begun(begun.ok_or(Failure::Unsupported)?), barrier))
     }
 
     fn filtered_request(
@@ -162,32 +233,31 @@ impl Performer {
     }
 
     /// The one stage that the scope covers.
-    fn stage_of(&self, scope: &Scope, permitted: &Scope) -> Result<Topic, Failure> {
+    fn stage_of(&self, scope: &Scope) -> Result<Topic, Failure> {
         let named = scope.api().zip(scope.stage());
         let named = named.filter(|(api, stage)| scope.covers_stage(api, stage));
         let (api, stage) = named.ok_or(Failure::Unsupported)?;
-        if !permitted.covers_stage(api, stage) {
+        if !self.permitted.covers_stage(api, stage) {
             return Err(self.link.deny(api, stage));
         }
         Ok(Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone })
     }
 }
 
-impl Link {
+impl Access {
     fn command(
-        self: Arc<Link>,
+        self: Arc<Access>,
+        gateway: &Arc<Gateway>,
         request: ConnectionRequest,
-        access: Access,
         deadline: Instant,
-        respond: impl Then<CellAnswer>,
+        slot: Slot,
     ) {
         let connection = request.connection;
-        let scope = access.of_caller.clone().and(&access.of_link);
-        let gateway = self.gateway.clone();
+        let scope = self.of_both.clone();
         let respond = move |answered: Answered, owner: Option<NodeRun>| {
-            respond(match answered {
-                Err(DeliverError::Gone) if self.hides(connection, &access) => {
-                    wire::encode_failure(self.deny("", ""))
+            slot.answer(match answered {
+                Err(DeliverError::Gone) if self.hides(connection) => {
+                    wire::encode_failure(self.link.deny("", ""))
                 }
                 answered => wire::encode_answer(&answered, owner),
             });
@@ -196,6 +266,7 @@ impl Link {
             let responder = Box::new(|answered| respond(answered, None));
             return gateway.calls.send_then(request, scope, deadline, responder);
         }
+        let gateway = gateway.clone();
         tokio::spawn(async move {
             match gateway.calls.get(connection, scope, deadline).await {
                 Ok(Found { info, details, owner }) => {
@@ -207,12 +278,14 @@ impl Link {
     }
 
     /// Whether the connection exists for the original caller, but not for the link's principal.
-    fn hides(&self, connection: ConnectionId, access: &Access) -> bool {
-        let calls = &self.gateway.calls;
-        calls.is_outside(connection, &access.of_link)
-            && !calls.is_outside(connection, &access.of_caller)
+    fn hides(&self, connection: ConnectionId) -> bool {
+        let calls = &self.link.gateway.calls;
+        calls.is_outside(connection, &self.of_link)
+            && !calls.is_outside(connection, &self.of_caller)
     }
+}
 
+impl Link {
     fn deny(&self, api: &str, stage: &str) -> Failure {
         self.caller.on_denied(Denial { api, stage, error: &Denied(Verb::Cell).to_string() });
         Failure::NotPermitted

@@ -2,15 +2,16 @@
 //!
 //! Invariant: a stream that this node ends in order says which calls it has not read, and answers all others.
 
+mod barrier;
 mod calls;
+mod replies;
 mod stage_calls;
 
 use std::sync::Arc;
-use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream;
 use posthorn_auth::principal::Verb;
 use posthorn_base::batch::{self, take_turns};
 use posthorn_cluster::cell_link::{CALLS_MAX, SILENCE_MAX};
@@ -20,15 +21,15 @@ use posthorn_engine::cells::wire;
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::cluster::v1::cell_call::Action;
 use posthorn_proto::cluster::v1::cell_service_server::CellService;
-use posthorn_proto::cluster::v1::{CellAnswer, CellAnswers, CellCall, CellCalls};
-use posthorn_routing::auth::callers::Caller;
+use posthorn_proto::cluster::v1::{CellAnswers, CellCalls};
 use posthorn_types::ids::CellId;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::{timeout, timeout_at};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::authentication::caller_of;
 use crate::cells::calls::Performer;
+use crate::cells::replies::{Answers, Reply, Slot, in_batches};
 use crate::grpc_service::grpc_service;
 use crate::grpc_status::ApiError;
 use crate::slot::random_age;
@@ -41,8 +42,6 @@ const UNHEARD_MAX: Duration = SILENCE_MAX.saturating_mul(2);
 const LINGER_MAX: Duration = Duration::from_secs(2);
 /// How long later calls wait for a report of gaps, so that readers get their reset before the next message.
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(1);
-/// A message takes no further answer once it has this many bytes.
-const BATCH_BYTES: usize = 64 * 1024;
 
 pub(super) struct CellLinks {
     gateway: Arc<Gateway>,
@@ -52,7 +51,6 @@ pub(super) struct CellLinks {
 /// One stream of another cell.
 struct Incoming {
     gateway: Arc<Gateway>,
-    caller: Caller,
     performer: Performer,
     replies: mpsc::Sender<Reply>,
     /// The start of the clock in its replies.
@@ -62,19 +60,6 @@ struct Incoming {
     is_leaving: bool,
     first_unread: u64,
 }
-
-enum Reply {
-    Answer(CellAnswer),
-    /// Bytes arrive, so the link is at worst slow.
-    Reading,
-    Pong,
-    Leaving,
-    Stopped {
-        first_unread: u64,
-    },
-}
-
-type Answers = BoxStream<'static, Result<CellAnswers, Status>>;
 
 grpc_service! {
     impl CellService for CellLinks {
@@ -113,8 +98,7 @@ impl CellLinks {
             let metrics = self.gateway.cells.metrics(cell).clone();
             let incoming = Incoming {
                 gateway: self.gateway.clone(),
-                performer: Performer::new(self.gateway.clone(), caller.clone(), metrics),
-                caller,
+                performer: Performer::new(self.gateway.clone(), caller, metrics, replies.clone()),
                 replies,
                 accepted_at,
                 ends_at: self.age_max.map(|age_max| accepted_at + random_age(age_max)),
@@ -155,6 +139,7 @@ impl Incoming {
             }
             take_turns().await;
         }
+        self.performer.replaced.cancel();
         self.reply(Reply::Stopped { first_unread: self.first_unread }).await;
         // A socket that is closed with unread bytes may lose the last answers.
         let rest = async { while let Ok(Some(_)) = requests.message(on_bytes).await {} };
@@ -163,23 +148,21 @@ impl Incoming {
 
     /// None if the stream must end.
     async fn on_message(&mut self, message: CellCalls) -> Option<()> {
-        let permitted = self.caller.scope(Verb::Cell).ok()?;
+        self.performer.authorize()?;
+        if message.is_replaced {
+            self.performer.replaced.cancel();
+        }
         let now = Instant::now();
         let clock = now - self.accepted_at;
         let sent_at =
             self.accepted_at + message.sent_at_us.map_or(clock, Duration::from_micros).min(clock);
         for call in message.calls {
-            let CellCall { sequence, .. } = call;
-            let permit = self.replies.clone().reserve_owned().await.ok()?;
-            self.first_unread = sequence.saturating_add(1);
-            let is_report = matches!(call.action, Some(Action::Missed(_)));
-            let (on_answered, answered) = is_report.then(oneshot::channel::<()>).unzip();
-            self.performer.perform(sent_at, call, &permitted, move |answer| {
-                drop(on_answered);
-                drop(permit.send(Reply::Answer(CellAnswer { sequence, ..answer })));
-            });
+            let mut slot = Slot::reserve(&self.replies, call.sequence).await?;
+            self.first_unread = call.sequence.saturating_add(1);
+            let answered = matches!(call.action, Some(Action::Missed(_))).then(|| slot.watch());
+            self.performer.perform(sent_at, call, slot);
             if let Some(answered) = answered {
-                let _ = timeout_at((now + REPORT_WAIT_MAX).into(), answered).await;
+                let _ = timeout_at((now + REPORT_WAIT_MAX).into(), answered.cancelled()).await;
             }
         }
         if message.ping {
@@ -202,29 +185,4 @@ impl Incoming {
         // An error means that the stream has broken. The next read finds that, too.
         let _ = self.replies.send(reply).await;
     }
-}
-
-/// Puts the replies that are there into one message.
-fn in_batches(mut replied: mpsc::Receiver<Reply>, accepted_at: Instant) -> Answers {
-    let batches = stream::poll_fn(move |context| {
-        let mut next = ready!(replied.poll_recv(context));
-        let clock_us = accepted_at.elapsed().as_micros() as u64;
-        let mut batch = next.as_ref().map(|_| CellAnswers { clock_us, ..CellAnswers::default() });
-        let mut bytes = 0;
-        while let Some((reply, batch)) = next.zip(batch.as_mut()) {
-            match reply {
-                Reply::Answer(answer) => {
-                    bytes += prost::Message::encoded_len(&answer);
-                    batch.answers.push(answer);
-                }
-                Reply::Reading => (),
-                Reply::Pong => batch.pong = true,
-                Reply::Leaving => batch.is_leaving = true,
-                Reply::Stopped { first_unread } => batch.first_unread = Some(first_unread),
-            }
-            next = (bytes < BATCH_BYTES).then(|| replied.try_recv().ok()).flatten();
-        }
-        Poll::Ready(batch.map(Ok))
-    });
-    batches.boxed()
 }

@@ -53,9 +53,18 @@ impl Reporter {
         };
         let outcome = match answer {
             Err(DeliverError::Unavailable(Unavailable::Cell(..))) => CellOutcome::Unreachable,
-            _ if is_answered => CellOutcome::Answered,
-            Err(DeliverError::BUSY) => CellOutcome::Busy,
-            _ => CellOutcome::Unknown,
+            Ok(_) => CellOutcome::Answered,
+            Err(_) if is_answered => CellOutcome::Answered,
+            Err(DeliverError::BUSY | DeliverError::Overloaded) => CellOutcome::Busy,
+            Err(
+                DeliverError::Gone
+                | DeliverError::TooSlow
+                | DeliverError::KeyReused
+                | DeliverError::TooManyGroups
+                | DeliverError::History(_)
+                | DeliverError::Unavailable(_)
+                | DeliverError::Unknown,
+            ) => CellOutcome::Unknown,
         };
         self.metrics.calls.at(outcome).increment(1);
         if let Err(error) = &answer

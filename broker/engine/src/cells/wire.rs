@@ -7,12 +7,18 @@ use posthorn_cluster::cell_link::Batch;
 use posthorn_proto::cluster::v1::cell_answer::{Counts, Failure};
 use posthorn_proto::cluster::v1::cell_call::Action;
 use posthorn_proto::cluster::v1::cell_scope::Names;
-use posthorn_proto::cluster::v1::{CellAnswer, CellCall, CellCalls, CellHello, CellScope};
+use posthorn_proto::cluster::v1::{
+    AudienceCommand, CellAnswer, CellCall, CellCalls, CellHello, CellScope, OwnerRequest,
+    audience_request, owner_request,
+};
 use posthorn_types::ids::{CellId, ConnectionId, NodeRun};
+use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::history::HistoryError;
-use posthorn_types::message::outcome::{Answered, CellFault, DeliverError, Reached};
+use posthorn_types::message::outcome::{Answered, CellFault, DeliverError, Reached, Unavailable};
 use posthorn_types::message::topic::Topic;
+use prost::Message as _;
 
+use crate::delivery::wire::for_cells::decode_for_audience;
 use crate::delivery::wire::{answers, encode_run};
 
 /// The versions of `cell.proto` that this release supports.
@@ -86,6 +92,14 @@ pub fn decode_scope(CellScope { api, stage, apis, permitted }: CellScope) -> Opt
     Scope::from_parts(ScopeParts { api, stage, apis: apis.map(all), permitted: permitted.map(all) })
 }
 
+/// The request, if it is a publish that waits for its clients. No other is copied.
+pub fn awaited_publish(command: &AudienceCommand) -> Option<AudienceRequest> {
+    let request = OwnerRequest::decode(command.request.clone()).ok()?;
+    let owner_request::Command::Audience(audience) = request.command? else { return None };
+    let audience_request::Command::Publish(publish) = audience.command? else { return None };
+    (publish.progress != 0).then(|| decode_for_audience(&command.request).ok())?
+}
+
 pub fn encode_failure(failure: Failure) -> CellAnswer {
     CellAnswer { failure: failure.into(), ..CellAnswer::default() }
 }
@@ -98,7 +112,19 @@ pub fn encode_answer(answered: &Answered, owner: Option<NodeRun>) -> CellAnswer 
         Err(DeliverError::NO_PRIMARY) => encode_failure(Failure::NoPrimary),
         Err(DeliverError::Overloaded) => encode_failure(Failure::Overloaded),
         Err(DeliverError::History(HistoryError::NotKept)) => encode_failure(Failure::NoHistory),
-        _ => CellAnswer {
+        Ok(_)
+        | Err(
+            DeliverError::Gone
+            | DeliverError::TooSlow
+            | DeliverError::KeyReused
+            | DeliverError::TooManyGroups
+            | DeliverError::History(_)
+            | DeliverError::MOVED
+            | DeliverError::FENCED
+            | DeliverError::BUSY
+            | DeliverError::Unavailable(Unavailable::Cell(..))
+            | DeliverError::Unknown,
+        ) => CellAnswer {
             reply: answers::encode_answer(answered),
             owner: owner.map(encode_run),
             ..CellAnswer::default()
@@ -114,7 +140,20 @@ pub(super) fn encode_rejection(error: DeliverError) -> Option<CellAnswer> {
         DeliverError::History(HistoryError::NeedsKey) => Failure::NeedsKey,
         DeliverError::History(HistoryError::NoRoom) => Failure::NoRoom,
         DeliverError::KeyReused => Failure::KeyReused,
-        _ => return None,
+        DeliverError::History(
+            HistoryError::NotKept
+            | HistoryError::NotForAll
+            | HistoryError::NoValues
+            | HistoryError::OnlyValues
+            | HistoryError::NeedsEnvelope
+            | HistoryError::NoVersions,
+        )
+        | DeliverError::Gone
+        | DeliverError::TooSlow
+        | DeliverError::TooManyGroups
+        | DeliverError::Overloaded
+        | DeliverError::Unavailable(_)
+        | DeliverError::Unknown => return None,
     }))
 }
 
@@ -145,7 +184,8 @@ pub(super) fn without_failure(
 /// Whether it says that nothing was done, for a reason that an earlier attempt may not have met.
 pub(super) fn denies_effect(cell: CellId, answer: &CellAnswer) -> bool {
     let answer = without_failure(cell, answer.clone());
-    let outcome = answer.and_then(|answer| answers::decode_outcome(&answer.reply));
+    let any = ConnectionId::from_random([0; 16]);
+    let outcome = answer.and_then(|answer| answers::decode_answer(any, answer.reply));
     matches!(outcome, Err(DeliverError::Overloaded | DeliverError::Unavailable(_)))
 }
 
@@ -205,6 +245,13 @@ mod tests {
         }
         let later = CellAnswer { failure: 1000, ..CellAnswer::default() };
         assert_eq!(without_failure(CellId::default(), later), Err(DeliverError::Unknown));
+    }
+
+    #[test]
+    fn only_a_temporary_error_may_hide_the_effect_of_an_earlier_attempt() {
+        let errors = [DeliverError::BUSY, DeliverError::Overloaded, DeliverError::KeyReused];
+        let denies = |error| denies_effect(CellId::default(), &encode_answer(&Err(error), None));
+        assert_eq!(errors.map(denies), [true, true, false]);
     }
 
     #[test]
