@@ -42,6 +42,7 @@ impl Wire for (BanKey, Ban) {
             made_by: ban.made_by.to_string(),
             note: ban.note.to_string(),
             id: ban.close.as_ref().map_or(0, |close| close.id),
+            earlier_ids: ban.close.iter().flat_map(|close| &close.earlier_ids).copied().collect(),
             close: ban.close.as_ref().map(|BanClose { frame, .. }| proto::CloseCommand {
                 code: frame.code.into(),
                 reason: frame.reason.to_string(),
@@ -50,10 +51,20 @@ impl Wire for (BanKey, Ban) {
     }
 
     fn from_message(message: proto::StoredBan) -> Result<(BanKey, Ban), WireError> {
-        let proto::StoredBan { key, until_s, issued_before_s, made_at_s, made_by, note, close, id } =
-            message;
+        let proto::StoredBan {
+            key,
+            until_s,
+            issued_before_s,
+            made_at_s,
+            made_by,
+            note,
+            close,
+            id,
+            ..
+        } = message;
         let close = close.map(|proto::CloseCommand { code, reason }| BanClose {
             id,
+            earlier_ids: message.earlier_ids,
             frame: CloseFrame { code: code as u16, reason: reason.into() },
         });
         let ban = Ban {

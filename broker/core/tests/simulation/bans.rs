@@ -139,7 +139,7 @@ impl Scenario {
             _ => (Subject::Network(handle.info.source_ip.to_string().parse().ok()?), 0),
         };
         let frame = CloseFrame { code: (FIRST_CODE + self.calls.len()) as u16, reason: "".into() };
-        let close = Some(BanClose { id: world.chance.below(u64::MAX), frame });
+        let close = Some(BanClose::new(world.chance.below(u64::MAX), frame));
         let ban = Ban {
             until_s,
             issued_before_s: 0,

@@ -16,6 +16,7 @@ use posthorn_cluster::directory::{Applied, BanChange, VERSION_5, VERSION_6};
 use posthorn_consensus::Consensus;
 use posthorn_routing::auth::refusal::Refusal;
 use posthorn_runtime::telemetry::Metrics;
+use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::ids::CellId;
 use posthorn_types::message::outcome::DeliverError;
 
@@ -68,10 +69,11 @@ impl Bans {
         if version < VERSION_5 {
             return Err(BanError::NotUpgraded);
         }
+        let call_id = call_id_of(order);
         let change = match order.ban.clone() {
             Some((ban, frame)) => {
-                let close =
-                    (version >= VERSION_6).then(|| BanClose { id: id_of(order, &ban), frame });
+                let id = call_id.unwrap_or_else(|| u64::from_le_bytes(ids::random()));
+                let close = (version >= VERSION_6).then(|| BanClose::new(id, frame));
                 BanChange::Put(key.clone(), Ban { close, ..ban })
             }
             None => BanChange::Lift(key.clone()),
@@ -87,7 +89,7 @@ impl Bans {
             let confirmed = later(|then| self.delivery.confirm_ban(key, deadline, then)).await;
             confirmed.ok_or(DeliverError::Unknown)??
         } else {
-            self.version_5.confirm(key, frame, deadline).await?
+            self.version_5.confirm(key, frame, call_id, deadline).await?
         };
         Ok(Effect { closed, existed: ban.is_none() && applied == Applied::Updated, holds: false })
     }
@@ -130,9 +132,12 @@ impl Bans {
 }
 
 /// The attempts of one revocation share an ID, so that a late one does not close a new login.
-fn id_of(order: &BanOrder, ban: &Ban) -> u64 {
-    let key = order.idempotency_key.filter(|_| matches!(order.key.subject, Subject::Tokens(_)));
-    key.map_or_else(|| u64::from_le_bytes(ids::random()), |key| key.within(ban.issued_before_s))
+fn call_id_of(order: &BanOrder) -> Option<u64> {
+    let (Subject::Tokens(user), Some((ban, _))) = (&order.key.subject, &order.ban) else {
+        return None;
+    };
+    let revocation = IdempotencyKey::new(&order.key.stage, user).within(ban.issued_before_s);
+    Some(order.idempotency_key?.within(revocation))
 }
 
 /// For operators. The users come last, because a long text is cut.

@@ -36,6 +36,7 @@ impl Version5 {
         &self,
         key: BanKey,
         frame: Option<CloseFrame>,
+        call_id: Option<u64>,
         deadline: Instant,
     ) -> Result<u64, DeliverError> {
         let BanKey { api, stage, subject } = key;
@@ -51,10 +52,19 @@ impl Version5 {
         let (Subject::Tokens(user) | Subject::User(user), Some(frame)) = (subject, frame) else {
             return Ok(closed);
         };
-        let topic = Topic { api, stage, audience: Audience::User(user) };
-        let close = AudienceRequest::new(topic, Command::Change(Change::Close(frame)));
+        let topic = Topic { api: api.clone(), stage, audience: Audience::User(user) };
+        let close = AudienceRequest::new(
+            topic,
+            Command::Change(Change::Close(frame)).with_change_key(call_id),
+        );
         let reached = later(|then| self.delivery.publisher.send(close, deadline, None, then)).await;
-        Ok(reached.ok_or(DeliverError::Unknown)??.whole()?.accepted)
+        let closed = reached.ok_or(DeliverError::Unknown)??.whole()?.accepted;
+        if let Some(id) = call_id {
+            let fenced =
+                later(|then| self.delivery.finished.finish_change(&api, id, deadline, then));
+            fenced.await.ok_or(DeliverError::Unknown)??;
+        }
+        Ok(closed)
     }
 
     /// Answers the request of another node.

@@ -31,6 +31,7 @@ pub const BANS_MAX: usize = 100_000;
 const BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Blocks get this part more, so that logouts cannot leave an operator without room.
 const RESERVE_SHARE: usize = 100;
+const EARLIER_IDS_MAX: usize = 8;
 const REMOVED_AT_ONCE: usize = 64;
 /// A ban stays this long after its end, so that a slow node still closes its connections.
 const LINGER_S: u64 = 60;
@@ -87,6 +88,8 @@ pub struct BanClose {
     /// Tells the ban from earlier ones with its key. Attempts of one call may share it.
     pub id: u64,
     pub frame: CloseFrame,
+    /// The IDs of the last revocations that this one has extended, the latest first.
+    pub earlier_ids: Vec<u64>,
 }
 
 /// The API has no room for a further ban.
@@ -103,12 +106,7 @@ impl Bans {
         }
         match own.remove(key) {
             Some(earlier) if matches!(key.subject, Subject::Tokens(_)) => {
-                if let Some(close) = &mut ban.close
-                    && ban.issued_before_s < earlier.issued_before_s
-                {
-                    // A late attempt must not restore the stamp that a later call has replaced.
-                    close.id = close.id.wrapping_add(earlier.issued_before_s);
-                }
+                ban.close = ban.close.map(|close| close.after(earlier.close));
                 ban.until_s = ban.until_s.max(earlier.until_s);
                 ban.issued_before_s = ban.issued_before_s.max(earlier.issued_before_s);
             }
@@ -231,6 +229,22 @@ impl ApiBans {
             let Some((_, key)) = first.cloned() else { return };
             self.remove(&key);
         }
+    }
+}
+
+impl BanClose {
+    pub fn new(id: u64, frame: CloseFrame) -> BanClose {
+        BanClose { id, frame, earlier_ids: Vec::new() }
+    }
+
+    /// A late attempt of an earlier revocation changes nothing, so it closes no new login.
+    fn after(self, earlier: Option<BanClose>) -> BanClose {
+        let Some(earlier) = earlier else { return self };
+        if earlier.id == self.id || earlier.earlier_ids.contains(&self.id) {
+            return earlier;
+        }
+        let ids = [earlier.id].into_iter().chain(earlier.earlier_ids);
+        BanClose { earlier_ids: ids.take(EARLIER_IDS_MAX).collect(), ..self }
     }
 }
 

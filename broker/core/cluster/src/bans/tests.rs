@@ -101,6 +101,15 @@ fn a_revocation_of_version_5_closes_only_older_tokens_and_after_its_own_call() {
 }
 
 #[test]
+fn a_late_attempt_does_not_replace_the_stamp_of_a_later_revocation() {
+    let mut bans = Bans::default();
+    for id in [1, 2, 3, 1] {
+        bans.put(&key("chat", "tokens ann"), closing(id, 100)).unwrap();
+    }
+    assert_eq!(*bans.stamps_for(&ann()), [3]);
+}
+
+#[test]
 fn a_time_of_issue_in_the_future_counts_as_none() {
     let tokens = [Some(1600), Some(1601), None].map(|at_s| Token::new(at_s, 1000));
     assert_eq!(tokens, [Token::IssuedAt(1600), Token::Undated, Token::Undated]);
@@ -153,7 +162,7 @@ fn ann() -> Identity<'static> {
 
 fn closing(id: u64, until_s: u64) -> Ban {
     let frame = CloseFrame { code: 4000, reason: "".into() };
-    Ban { close: Some(BanClose { id, frame }), ..ban(0, until_s) }
+    Ban { close: Some(BanClose::new(id, frame)), ..ban(0, until_s) }
 }
 
 fn close_code(bans: &Bans, client: &Identity<'_>, now_s: u64) -> Option<u16> {
