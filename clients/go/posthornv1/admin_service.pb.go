@@ -239,7 +239,7 @@ const (
 	// The message does not match the route's model or templates. If it does not match the model, the client gets a
 	// `messageId` instead of the request ID.
 	FailureReason_FAILURE_REASON_INVALID_MESSAGE FailureReason = 12
-	// The message exceeded a rate limit.
+	// The message or the handshake exceeded a rate limit.
 	FailureReason_FAILURE_REASON_THROTTLED FailureReason = 13
 	// A backend has sent a message or a change to an API or a stage that does not exist. Such a request has no connection.
 	// With the route `$connect` and no API: no stage accepts clients at the URL of a handshake.
@@ -2654,9 +2654,11 @@ type Busy struct {
 	// The bytes that wait for clients, or that they have not acknowledged.
 	BacklogBytes uint64 `protobuf:"varint,11,opt,name=backlog_bytes,json=backlogBytes,proto3" json:"backlog_bytes,omitempty"`
 	// The open connections that this row adds up: those with recent messages or, in the order of backlogs, with a backlog.
-	Connections   uint64 `protobuf:"varint,12,opt,name=connections,proto3" json:"connections,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Connections uint64 `protobuf:"varint,12,opt,name=connections,proto3" json:"connections,omitempty"`
+	// Only in a list of addresses. It includes rejected handshakes, and counts for the order by messages.
+	HandshakesPerS float64 `protobuf:"fixed64,13,opt,name=handshakes_per_s,json=handshakesPerS,proto3" json:"handshakes_per_s,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Busy) Reset() {
@@ -2769,6 +2771,13 @@ func (x *Busy) GetBacklogBytes() uint64 {
 func (x *Busy) GetConnections() uint64 {
 	if x != nil {
 		return x.Connections
+	}
+	return 0
+}
+
+func (x *Busy) GetHandshakesPerS() float64 {
+	if x != nil {
+		return x.HandshakesPerS
 	}
 	return 0
 }
@@ -3616,7 +3625,7 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x05count\x18\x05 \x01(\rR\x05count\"f\n" +
 	"\x13ListBusiestResponse\x12%\n" +
 	"\x04rows\x18\x01 \x03(\v2\x11.posthorn.v1.BusyR\x04rows\x12(\n" +
-	"\x10missing_node_ids\x18\x02 \x03(\rR\x0emissingNodeIds\"\xa8\x03\n" +
+	"\x10missing_node_ids\x18\x02 \x03(\rR\x0emissingNodeIds\"\xd2\x03\n" +
 	"\x04Busy\x12\x15\n" +
 	"\x06api_id\x18\x01 \x01(\tR\x05apiId\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\tR\x05stage\x12#\n" +
@@ -3630,7 +3639,8 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x10bytes_sent_per_s\x18\n" +
 	" \x01(\x01R\rbytesSentPerS\x12#\n" +
 	"\rbacklog_bytes\x18\v \x01(\x04R\fbacklogBytes\x12 \n" +
-	"\vconnections\x18\f \x01(\x04R\vconnections\"\x11\n" +
+	"\vconnections\x18\f \x01(\x04R\vconnections\x12(\n" +
+	"\x10handshakes_per_s\x18\r \x01(\x01R\x0ehandshakesPerS\"\x11\n" +
 	"\x0fListApisRequest\"i\n" +
 	"\x10ListApisResponse\x12+\n" +
 	"\x04apis\x18\x01 \x03(\v2\x17.posthorn.v1.ApiSummaryR\x04apis\x12(\n" +

@@ -44,7 +44,7 @@ const (
 // | `NOT_FOUND` | `UNKNOWN_STAGE` | nothing was done: the API or the stage does not exist |
 // | `FAILED_PRECONDITION` | `TOO_MANY_BANS` | nothing was done: the API has 100,000 bans, or 16 MiB of them |
 // | `FAILED_PRECONDITION` | `NOT_UPGRADED` | nothing was done: some node has an earlier release |
-// | `UNAVAILABLE` | `NO_QUORUM`, `BUSY` | the ban may hold, but its connections may still be open |
+// | `UNAVAILABLE` | `NO_QUORUM`, `BUSY` | the ban may hold, but some of its connections may not be closed yet |
 // | `DEADLINE_EXCEEDED` | `OUTCOME_UNKNOWN` | the same |
 // | `UNAVAILABLE` | `CELL_UNREACHABLE` | the change may hold in some cells, but another has not confirmed it |
 type BanServiceClient interface {
@@ -125,7 +125,7 @@ func (c *banServiceClient) LiftBan(ctx context.Context, in *LiftBanRequest, opts
 // | `NOT_FOUND` | `UNKNOWN_STAGE` | nothing was done: the API or the stage does not exist |
 // | `FAILED_PRECONDITION` | `TOO_MANY_BANS` | nothing was done: the API has 100,000 bans, or 16 MiB of them |
 // | `FAILED_PRECONDITION` | `NOT_UPGRADED` | nothing was done: some node has an earlier release |
-// | `UNAVAILABLE` | `NO_QUORUM`, `BUSY` | the ban may hold, but its connections may still be open |
+// | `UNAVAILABLE` | `NO_QUORUM`, `BUSY` | the ban may hold, but some of its connections may not be closed yet |
 // | `DEADLINE_EXCEEDED` | `OUTCOME_UNKNOWN` | the same |
 // | `UNAVAILABLE` | `CELL_UNREACHABLE` | the change may hold in some cells, but another has not confirmed it |
 type BanServiceServer interface {
