@@ -12,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
@@ -21,6 +21,10 @@ use crate::cluster::{Cluster, http_get};
 use crate::within;
 
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
+/// A bottleneck passes this much at once.
+const BURST_BYTES: usize = 8 * 1024;
+/// A bottleneck makes up for this much delay of the test's own process.
+const SLACK: Duration = Duration::from_millis(500);
 /// For each direction of a socket. At this limit, the link stops reading.
 const CHUNKS_MAX: usize = 4096;
 /// A frozen node does not answer its readiness check, and must not hold up new sockets.
@@ -44,8 +48,13 @@ struct State {
     first_passing: usize,
     /// Sockets with a lower number are closed.
     first_open: usize,
-    /// For each direction of each socket.
-    bytes_per_s: Option<u32>,
+    /// Towards the cell, and back. All sockets share them.
+    bottlenecks: [Option<Arc<Bottleneck>>; 2],
+}
+
+struct Bottleneck {
+    bytes_per_s: u32,
+    free_at: Mutex<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -103,7 +112,14 @@ impl Link {
     }
 
     pub fn limit(&self, bytes_per_s: u32) {
-        self.state.send_modify(|state| state.bytes_per_s = Some(bytes_per_s));
+        let new =
+            || Some(Arc::new(Bottleneck { bytes_per_s, free_at: Mutex::new(Instant::now()) }));
+        self.state.send_modify(|state| state.bottlenecks = [new(), new()]);
+    }
+
+    /// Including those that have ended.
+    pub fn sockets_so_far(&self) -> usize {
+        self.state.borrow().next_socket
     }
 
     /// All bytes that were held back arrive.
@@ -147,7 +163,7 @@ impl Relay {
         let (from_node, to_node) = node.split();
         let mut state = self.state.subscribe();
         tokio::select! {
-            _ = join(self.carry(from_caller, to_node), self.carry(from_node, to_caller)) => (),
+            _ = join(self.carry(0, from_caller, to_node), self.carry(1, from_node, to_caller)) => (),
             _ = state.wait_for(|state| self.number < state.first_open) => (),
         }
     }
@@ -176,7 +192,7 @@ impl Relay {
     }
 
     /// Carries one direction to its end. An error counts as the end.
-    async fn carry(&self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) {
+    async fn carry(&self, direction: usize, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) {
         let (sent, mut arriving) = mpsc::channel(CHUNKS_MAX);
         let reading = async move {
             let mut buffer = vec![0; CHUNK_BYTES_MAX];
@@ -195,11 +211,12 @@ impl Relay {
                     sleep_until(due).await;
                 }
                 self.await_passage().await;
-                let bytes_per_s = self.state.borrow().bytes_per_s;
-                if let Some(bytes_per_s) = bytes_per_s {
-                    sleep(Duration::from_secs(bytes.len() as u64) / bytes_per_s).await;
-                }
-                if bytes.is_empty() || to.write_all(&bytes).await.is_err() {
+                let bottleneck = self.state.borrow().bottlenecks[direction].clone();
+                let written = match bottleneck {
+                    Some(bottleneck) => bottleneck.write(due, &bytes, &mut to).await,
+                    None => to.write_all(&bytes).await,
+                };
+                if bytes.is_empty() || written.is_err() {
                     break;
                 }
             }
@@ -207,6 +224,25 @@ impl Relay {
             let _ = to.shutdown().await;
         };
         tokio::join!(reading, writing);
+    }
+}
+
+impl Bottleneck {
+    async fn write(
+        &self,
+        due: Instant,
+        bytes: &[u8],
+        to: &mut WriteHalf<'_>,
+    ) -> std::io::Result<()> {
+        for burst in bytes.chunks(BURST_BYTES) {
+            let mut free_at = self.free_at.lock().await;
+            let time = Duration::from_secs(burst.len() as u64) / self.bytes_per_s;
+            *free_at = (*free_at).max(due).max(Instant::now() - SLACK) + time;
+            sleep_until(*free_at).await;
+            drop(free_at);
+            to.write_all(burst).await?;
+        }
+        Ok(())
     }
 }
 

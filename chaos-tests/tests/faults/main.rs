@@ -5,10 +5,12 @@
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod absent_cells;
+mod cell_links;
 mod cells;
 mod crowd;
 mod detours;
 mod full_disks;
+mod full_links;
 mod histories;
 mod links;
 mod many_bans;

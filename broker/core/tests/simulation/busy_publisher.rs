@@ -19,15 +19,15 @@ use crate::world::World;
 
 /// Three or four nodes, few enough for leases.
 const SEED: u64 = 1;
-const PUBLISHER: usize = 1;
+pub(crate) const PUBLISHER: usize = 1;
 const OWNER: usize = 2;
 const GROUPS: u8 = 20;
 const PUBLISHES_PER_GROUP: usize = 50;
 /// For anything that the test waits for.
 const STEPS_MAX: usize = 1000;
 
-struct Scenario {
-    world: World,
+pub(crate) struct Scenario {
+    pub(crate) world: World,
     /// The publishes that have waited for the leader.
     barriers: usize,
 }
@@ -48,7 +48,7 @@ fn a_busy_publisher_rarely_asks_the_leader_and_misses_no_new_member() {
 }
 
 impl Scenario {
-    fn start() -> Scenario {
+    pub(crate) fn start() -> Scenario {
         let mut world = World::new(SEED, false);
         world.calm = true;
         while world.now < Duration::from_secs(20) {
@@ -59,7 +59,7 @@ impl Scenario {
     }
 
     /// Returns as soon as the join has succeeded.
-    fn join(&mut self, number: u8, group: &str) -> Arc<Handle> {
+    pub(crate) fn join(&mut self, number: u8, group: &str) -> Arc<Handle> {
         let process = self.process(OWNER);
         let connection = NewConnection {
             info: info(ConnectionId::from_random([number; 16])),
@@ -93,7 +93,7 @@ impl Scenario {
     }
 
     /// Returns the number of messages that have waited for the member.
-    fn read(&self, member: &Arc<Handle>) -> usize {
+    pub(crate) fn read(&self, member: &Arc<Handle>) -> usize {
         let now = self.world.start + self.world.now;
         let work = member.with(|session, out| session.take_work(now, true, usize::MAX, out));
         work.map_or(0, |work| work.messages.len())
@@ -109,7 +109,7 @@ impl Scenario {
         panic!("no result within {STEPS_MAX} steps");
     }
 
-    fn process(&self, index: usize) -> &Process {
+    pub(crate) fn process(&self, index: usize) -> &Process {
         self.world.machines[index].process.as_ref().expect("it runs")
     }
 }

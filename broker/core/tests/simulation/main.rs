@@ -5,6 +5,7 @@
 //!
 //! `cargo sim 17` runs and shows the scenario of one seed, and `cargo sim 0..10000` those of many.
 
+mod admission;
 mod arrivals;
 mod backends;
 mod bans;
