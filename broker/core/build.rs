@@ -19,6 +19,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes("Entry.body")
         .bytes("Stored.payload")
         .bytes("Reply.bodies")
+        .boxed("Call.exchange")
+        .boxed("Reply.exchange")
         .btree_map(".")
         .extern_path(
             ".posthorn.cluster.v1.delivery.Retention",

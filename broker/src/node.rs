@@ -413,7 +413,6 @@ fn spawn_gateway_tasks(
     spawn(tasks, stop, answer_fences(fences, gateway.clone(), closing_max));
     spawn(tasks, stop, gateway.clone().call_disconnects());
     spawn(tasks, stop, gateway.clone().follow_evictions());
-    spawn(tasks, stop, gateway.all_cells.clone().run());
     let failover = config.cluster.pause_failover_s.0.min(config.edge.recovery_timeout_s.0 * 2 / 3);
     spawn(tasks, stop, gateway.cut_off.clone().fail_over(failover));
 }

@@ -80,23 +80,7 @@ async fn publishes_skip_a_cell_that_answers_but_has_no_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_partition_only_the_histories_with_gaps_get_a_reset() {
-    let _alone = PROCESSORS.lock().await;
-    let mut scene = Scene::start().await;
-    let before = scene.accepted;
-    scene.cells.links_of(FAILED).for_each(Link::cut);
-    scene.assert_others_go_on().await;
-
-    scene.cells.links_of(FAILED).for_each(Link::heal);
-    let first_whole = scene.finish().await;
-    let expected = (1..=before).map(|number| format!("busy {number}"));
-    let mut expected: Vec<_> = expected.chain([format!("busy {RESET}")]).collect();
-    expected.extend((first_whole..=scene.accepted).map(|number| format!("busy {number}")));
-    assert_eq!(scene.read(FAILED).await, expected);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn if_the_skipping_node_dies_another_has_all_histories_reset() {
+async fn a_cell_catches_up_although_the_skipping_node_has_died() {
     let _alone = PROCESSORS.lock().await;
     let mut scene = Scene::start().await;
     scene.cells.links_of(FAILED).for_each(Link::cut);
@@ -106,17 +90,13 @@ async fn if_the_skipping_node_dies_another_has_all_histories_reset() {
 
     scene.cells.links_of(FAILED).for_each(Link::heal);
     // No further publish may be needed for that.
-    let mut reset = Vec::new();
-    while reset.len() < 2 {
-        let message = scene.readers[FAILED].next("message").await;
-        reset.extend((message["notice"] == RESET).then(|| message["data"]["group"].clone()));
-    }
-    reset.sort_by_key(ToString::to_string);
-    assert_eq!(reset, ["busy", "quiet"]);
+    let all: Vec<_> = (1..=scene.accepted).map(|number| format!("busy {number}")).collect();
+    assert_eq!(scene.read(FAILED).await, all);
+    scene.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_publish_that_its_caller_gives_up_leaves_no_silent_gap() {
+async fn a_failed_publish_that_its_caller_gives_up_still_reaches_all_cells() {
     let _alone = PROCESSORS.lock().await;
     let mut scene = Scene::start().await;
     let before = scene.accepted;
@@ -130,7 +110,7 @@ async fn a_failed_publish_that_its_caller_gives_up_leaves_no_silent_gap() {
     for cell in [0, FAILED] {
         let read = scene.read(cell).await;
         let next = &read[before as usize];
-        assert!(next == "busy given up" || next == "busy reset", "cell {cell}: {read:?}");
+        assert_eq!(next, "busy given up", "cell {cell}: {read:?}");
     }
 }
 
@@ -346,10 +326,8 @@ impl Scene {
         self.cells[0].await_metric(self.node, &series, 1.0).await;
     }
 
-    /// The cell has returned. Returns the first message that has reached it again.
-    async fn finish(&mut self) -> u64 {
-        self.publish_until(None).await;
-        let first_whole = self.accepted;
+    /// The cell has returned.
+    async fn finish(&mut self) {
         self.publish_until(None).await;
         self.cells.await_links().await;
         assert_eq!(self.take_away().await, ["OK"; 2]);
@@ -357,7 +335,6 @@ impl Scene {
         for cell in 0..FAILED {
             assert_eq!(self.read(cell).await, all);
         }
-        first_whole
     }
 
     /// The reasons of a close and of a ban.

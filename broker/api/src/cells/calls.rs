@@ -16,7 +16,7 @@ use posthorn_auth::principal::Verb;
 use posthorn_auth::scope::Scope;
 use posthorn_base::batch;
 use posthorn_cluster::cell_link::may_read;
-use posthorn_engine::cells::wire;
+use posthorn_engine::cells::{stage_wire, wire};
 use posthorn_engine::delivery::wire::for_cells::decode_for_connection;
 use posthorn_engine::gateway::{Found, Gateway};
 use posthorn_proto::cluster::v1::cell_answer::Failure;
@@ -117,7 +117,7 @@ impl Performer {
         let barrier = barrier.map(|barrier| (barrier, slot.watch()));
         match work {
             Work::Command(request, access) => {
-                access.command(&self.link.gateway, request, deadline, slot)
+                access.command(&self.link.gateway, request, deadline, slot);
             }
             Work::Begun(answer) => batch::spawn(async move {
                 let answer = tokio::time::timeout_at(deadline.into(), answer).await;
@@ -196,7 +196,10 @@ impl Performer {
             }
             // Some calls could still succeed. They would keep the sender from skipping this cell, whose histories fail.
             _ if gateway.lease().is_paused() => return Err(Failure::NoQuorum),
-            Action::Probe(_) => Some(probe(gateway.clone(), deadline).boxed()),
+            Action::Probe(_) => {
+                let scope = access.of_caller.clone().and(&self.permitted);
+                Some(probe(gateway.clone(), scope, deadline).boxed())
+            }
             action => {
                 if let Action::Audience(command) = &action {
                     barrier =
@@ -292,7 +295,7 @@ impl Link {
     }
 }
 
-async fn probe(gateway: Arc<Gateway>, deadline: Instant) -> CellAnswer {
+async fn probe(gateway: Arc<Gateway>, scope: Scope, deadline: Instant) -> CellAnswer {
     let synchronized = gateway.topics.synchronize(deadline).await;
-    wire::encode_answer(&synchronized.map(|()| CommandResult::Done), None)
+    stage_wire::encode_reached(&synchronized.map(|()| gateway.all_cells.on_probe(&scope)))
 }

@@ -43,7 +43,7 @@ impl Permitted {
                 let order = BanOrder::decode(&self.stage, order)?;
                 self.change_ban(order).boxed()
             }
-            action => self.perform(StageCall::decode(action)?, metrics.clone()).boxed(),
+            action => self.perform(stage_wire::decode_call(action)?, metrics.clone()).boxed(),
         })
     }
 
@@ -79,6 +79,9 @@ impl Permitted {
                 let size = size_of_page(messages_max);
                 let page = topics.read_history(topic(audience), start.into(), size, deadline).await;
                 return stage_wire::encode_page(page);
+            }
+            StageCall::Exchange { audience, exchange } => {
+                gateway.all_cells.on_exchange(topic(audience), exchange, deadline).await
             }
             StageCall::Missed(missed) => {
                 let renewed = topics.renew_histories(&stage, missed, deadline).await;

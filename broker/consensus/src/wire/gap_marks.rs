@@ -16,16 +16,18 @@ impl Wire for GapMark {
             cell: self.cell.number(),
             api: self.api.to_string(),
             stage: self.stage.to_string(),
+            is_replicated: self.is_replicated,
         }
     }
 
     fn from_message(message: proto::GapMark) -> Result<GapMark, WireError> {
-        let proto::GapMark { run, cell, api, stage } = message;
+        let proto::GapMark { run, cell, api, stage, is_replicated } = message;
         Ok(GapMark {
             run: required::<Self, _>("run", run)?,
             cell: CellId::new(cell).ok_or_else(|| WireError::wrong(Self::NAME, "cell", cell))?,
             api: api.into(),
             stage: stage.into(),
+            is_replicated,
         })
     }
 }

@@ -242,6 +242,7 @@ fn gap_mark() -> impl Strategy<Value = GapMark> {
         cell: CellId::new(cell).unwrap(),
         api,
         stage,
+        is_replicated: cell > 10,
     })
 }
 

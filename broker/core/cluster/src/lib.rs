@@ -1,7 +1,6 @@
 //! The directory of connections, and how nodes join, stay in, leave and fail.
 
 pub mod assignments;
-pub mod attendance;
 pub mod backlog;
 pub mod balance;
 pub mod bans;

@@ -41,7 +41,7 @@ impl<R> Session<R> {
         self.queues.request_close(cause, out)
     }
 
-    pub(super) fn close_for_gap(&mut self, now: Instant, out: &mut Effects<R>) {
+    pub fn close_for_gap(&mut self, now: Instant, out: &mut Effects<R>) {
         self.profile.follows_mut().closing = Closing::Missed;
         self.close(now, CloseCause::ByBackend(CloseFrame::missed_messages()), out);
     }

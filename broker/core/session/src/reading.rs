@@ -12,6 +12,7 @@ use crate::Session;
 use crate::copies::replication::Replicated;
 use crate::effects::Effects;
 use crate::histories::follows::{Follow, Follows, ReaderId};
+use crate::histories::owed::Closing;
 use crate::histories::page::{Next, PageRead, Wanted};
 use crate::histories::reading::{LeftToDo, Observer, Reading};
 use crate::messages::outgoing::Outgoing;
@@ -131,15 +132,35 @@ impl<R> Session<R> {
         let Some(position) = follows.and_then(|follows| follows.reset_position(topic.id())) else {
             return false;
         };
-        // Without a mark, it does not wait for the window.
-        let notice = Notice::Reset { position, reason: Gap::Expired }.content(&topic.audience);
-        let post = Post::from(Body::Typed(Content { mark: None, ..notice }));
-        let is_told = self.profile.encoding().is_some()
-            && self.queue(now, &Outgoing::reply(&post), out).is_ok();
-        if !is_told {
+        if !self.send_reset(now, topic, position, out) {
             self.close_for_gap(now, out);
         }
         true
+    }
+
+    /// The follow ends next, but another cell may have accepted messages that this one lacks. A client that cannot get the notice
+    /// will have 4410 as its close code, and then this returns false.
+    pub fn warn_of_gap(&mut self, now: Instant, topic: &Topic, out: &mut Effects<R>) -> bool {
+        let sent = self.profile.follows().and_then(|follows| follows.sent(topic.id()));
+        let position = sent.unwrap_or(Position::unknown(topic.id()));
+        let is_told = self.is_over() || self.send_reset(now, topic, position, out);
+        if !is_told {
+            self.profile.follows_mut().closing = Closing::Missed;
+        }
+        is_told
+    }
+
+    fn send_reset(
+        &mut self,
+        now: Instant,
+        topic: &Topic,
+        position: Position,
+        out: &mut Effects<R>,
+    ) -> bool {
+        // Without a mark, it does not wait for the window.
+        let notice = Notice::Reset { position, reason: Gap::Expired }.content(&topic.audience);
+        let post = Post::from(Body::Typed(Content { mark: None, ..notice }));
+        self.profile.encoding().is_some() && self.queue(now, &Outgoing::reply(&post), out).is_ok()
     }
 
     /// A reliable client has all accepted messages once it has this number. `None` if it has acknowledged them.

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `watches` | shows the members of a topic at all nodes |
 //! | `partitions` | stores histories, as their primary or standby |
+//! | `forwarding` | sends a command for a topic to all other cells |
 //! | `publish` | sends a command to all members of a topic |
 //! | `posts` | sends a command to one connection |
 //! | `bans` | closes banned connections, and confirms that all nodes have |
@@ -20,6 +21,7 @@
 //! | `finished` | tells all nodes of calls that have succeeded, and of final closes |
 //! | `local` | holds this node's connections, and fans messages out to them |
 //! | `receipts` | tells publishers that a client has acknowledged their message |
+//! | `cells` | calls other cells, and notices absent ones |
 //! | `rules` | decides which topics have a history, also while the settings of nodes differ |
 //! | `peers` | calls other runs, and notices silent ones |
 //!
@@ -28,8 +30,10 @@
 
 mod absences;
 mod bans;
+pub mod cells;
 mod commands;
 mod finished;
+mod forwarding;
 pub mod group_query;
 mod history;
 pub mod host;
@@ -58,9 +62,11 @@ use posthorn_types::message::outcome::DeliverError;
 pub use crate::delivery::absences::Absences;
 pub use crate::delivery::bans::Enforcer;
 use crate::delivery::bans::confirmation::{Confirmation, Round};
+use crate::delivery::cells::Cells;
 pub use crate::delivery::commands::{Commands, client_joins, joining};
 pub use crate::delivery::finished::calls::FinishedCalls;
 pub use crate::delivery::finished::closes::{FinalClose, FinalCloses, StillFetching};
+pub use crate::delivery::forwarding::Forwarding;
 use crate::delivery::group_query::{GroupQuery, GroupSize};
 pub use crate::delivery::history::HistoryClient;
 use crate::delivery::history::newest::Newest;
@@ -113,6 +119,8 @@ pub struct Delivery<H: Host> {
     pub closes: Arc<FinalCloses<H>>,
     pub interest: Arc<Interest<H>>,
     pub history: Arc<HistoryClient<H>>,
+    pub cells: Arc<Cells<H>>,
+    pub forwarding: Arc<Forwarding<H>>,
     pub renewals: Arc<Renewals<H>>,
     pub absences: Arc<Absences<H>>,
     pub standbys: Arc<Standbys<H>>,
@@ -175,6 +183,8 @@ impl<H: Host> Delivery<H> {
                 successors: Successors::new(&peers, &standbys, settings.slice),
                 leaving: Leaving::new(&host, &peers, &standbys, &copies),
                 repairs: Repairs::new(&host, &peers, &local, &standbys),
+                cells: history.cells.clone(),
+                forwarding: Forwarding::new(&host, &history),
                 renewals: Renewals::new(&host, &peers),
                 monitor: peers.monitor.clone(),
                 rules: local.rules.clone(),
@@ -255,6 +265,8 @@ impl<H: Host> Delivery<H> {
         }
         self.absences.review();
         self.interest.review();
+        self.cells.review();
+        self.forwarding.reports.review();
         self.partitions.review();
         self.readers.review();
         self.local.review(&self.copies.by_id);

@@ -4,6 +4,8 @@
 //! topic has a history if any node says so. A node's own rule comes first. A new process publishes only once it has asked the others.
 //!
 //! Otherwise publishes would have to fail during each rollout. Other nodes learn a new rule a round trip after its own node.
+//!
+//! The same holds for the rules of other cells, which a node passes on with its own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use posthorn_cluster::directory::VERSION_5;
-use posthorn_types::ids::{NodeId, NodeRun};
+use posthorn_types::ids::{CellId, NodeId, NodeRun};
 use posthorn_types::message::history::Rule;
 use posthorn_types::message::pattern::Pattern;
 use posthorn_types::message::topic::{Audience, Topic};
@@ -40,6 +42,10 @@ pub struct HistoryRules<H: Host> {
 
 #[derive(Default)]
 struct State {
+    configured: Vec<HistoryRule>,
+    /// By cell and API.
+    of_cells: BTreeMap<(CellId, Arc<str>), Vec<HistoryRule>>,
+    /// Both together.
     own: Rules,
     /// The number of the own rules that each run has.
     told: BTreeMap<NodeRun, u64>,
@@ -125,9 +131,29 @@ impl<H: Host> HistoryRules<H> {
         if state.own.number == 0 {
             self.is_new.store(true, Ordering::Release);
         }
-        state.own = Rules { number: state.own.number + 1, all: all.collect() };
+        state.configured = all.collect();
+        state.combine();
         drop(state);
         self.review();
+    }
+
+    pub(crate) fn set_of_cell(self: &Arc<Self>, key: (CellId, Arc<str>), rules: Vec<HistoryRule>) {
+        let mut state = self.state.lock();
+        let is_news = state.of_cells.remove(&key).unwrap_or_default() != rules;
+        if !rules.is_empty() {
+            state.of_cells.insert(key, rules);
+        }
+        if is_news && state.own.number > 0 {
+            state.combine();
+            drop(state);
+            self.review();
+        }
+    }
+
+    /// The rules in this node's settings, without those that it has learned.
+    pub(crate) fn configured(&self, is_wanted: impl Fn(&Topic) -> bool) -> Vec<HistoryRule> {
+        let state = self.state.lock();
+        state.configured.iter().filter(|rule| is_wanted(&(&rule.topics).into())).cloned().collect()
     }
 
     /// Whether a publish must go through [`HistoryRules::defer`].
@@ -216,11 +242,16 @@ impl<H: Host> HistoryRules<H> {
         }
     }
 
-    fn collect_foreign(&self, State { own, others, in_force, dropped, .. }: &mut State) {
-        let differing =
-            others.values().map(|other| &other.rules.all).filter(|all| **all != own.all);
+    fn collect_foreign(&self, state: &mut State) {
+        let State { configured, own, others, in_force, dropped, .. } = state;
+        let differing = others
+            .values()
+            .map(|other| &other.rules.all)
+            .chain([&own.all])
+            .filter(|all| *all != configured);
         let mut lacking = Vec::new();
-        let mut known: BTreeSet<_> = own.all.iter().map(|rule| Topic::from(&rule.topics)).collect();
+        let mut known: BTreeSet<_> =
+            configured.iter().map(|rule| Topic::from(&rule.topics)).collect();
         for rule in differing.flatten().filter(|rule| known.insert(Topic::from(&rule.topics))) {
             lacking.extend(Foreign::of(rule));
         }
@@ -248,6 +279,15 @@ impl<H: Host> HistoryRules<H> {
         }
         state.is_releasing = false;
         self.is_new.store(false, Ordering::Release);
+    }
+}
+
+impl State {
+    fn combine(&mut self) {
+        let mut known = BTreeSet::new();
+        let all = self.configured.iter().chain(self.of_cells.values().flatten());
+        let all = all.filter(|rule| known.insert(Topic::from(&rule.topics))).cloned().collect();
+        self.own = Rules { number: self.own.number + 1, all };
     }
 }
 

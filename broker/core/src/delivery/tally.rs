@@ -68,6 +68,10 @@ impl<T> Once<T> {
         Once(self.0.clone())
     }
 
+    pub(super) fn is_open(&self) -> bool {
+        self.0.lock().is_some()
+    }
+
     pub(super) fn take(&self) -> Option<T> {
         self.0.lock().take()
     }

@@ -212,6 +212,9 @@ impl Host for SimulatedHost {
     }
 
     fn history(&self, topic: &Topic) -> Option<Rule> {
+        if let Some(rule) = crate::cells::rule(topic) {
+            return Some(rule);
+        }
         let of_order = crate::endings::rule(topic).filter(|_| self.state(|state| state.has_orders));
         of_order.or_else(|| crate::histories::rule(topic)).or_else(|| crate::values::rule(topic))
     }

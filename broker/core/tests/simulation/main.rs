@@ -10,6 +10,7 @@ mod arrivals;
 mod backends;
 mod bans;
 mod busy_publisher;
+mod cells;
 mod chance;
 mod chase;
 mod clients;
@@ -51,7 +52,7 @@ const EVENTFUL_SEEDS: usize = 300;
 
 #[test]
 fn invariants_hold_and_the_directory_matches_the_open_connections_for_all_seeds() {
-    let seeds = seeds();
+    let seeds = seeds("seeds", 0..SEEDS);
     let (mut coverage, is_shown) = (Coverage::default(), seeds.end - seeds.start == 1);
     let waiting = Mutex::new(seeds.clone());
     std::thread::scope(|scope| {
@@ -86,10 +87,10 @@ fn simulate(waiting: &Mutex<Range<u64>>, is_shown: bool) -> Coverage {
     coverage
 }
 
-/// The argument after `seeds`. The test harness takes both for parts of names of tests, and so runs the test above.
-fn seeds() -> Range<u64> {
-    let argument = std::env::args().skip_while(|argument| argument != "seeds").nth(1);
-    let Some(argument) = argument else { return 0..SEEDS };
+/// The argument after `word`. The test harness takes both for parts of names of tests, and so runs the test with that word.
+fn seeds(word: &str, default: Range<u64>) -> Range<u64> {
+    let argument = std::env::args().skip_while(|argument| argument != word).nth(1);
+    let Some(argument) = argument else { return default };
     let range = match argument.split_once("..") {
         Some((first, end)) => first.parse().ok().zip(end.parse().ok()),
         None => argument.parse().ok().and_then(|seed: u64| Some((seed, seed.checked_add(1)?))),

@@ -207,15 +207,7 @@ impl World {
         for _ in 0..steps {
             self.step();
         }
-        self.calm = true;
-        for machine in &mut self.machines {
-            machine.cut_at = None;
-            let tasks = machine.process.iter_mut().flat_map(|own| own.connections.values_mut());
-            tasks.for_each(|task| task.is_stalled = false);
-        }
-        if !self.machines.iter().any(|machine| machine.is_wanted) {
-            self.machines[0].is_wanted = true;
-        }
+        self.calm_down();
         for _ in 0..settling_steps {
             self.step();
         }
@@ -242,6 +234,19 @@ impl World {
         self.coverage
     }
 
+    /// Ends all faults.
+    pub(crate) fn calm_down(&mut self) {
+        self.calm = true;
+        for machine in &mut self.machines {
+            machine.cut_at = None;
+            let tasks = machine.process.iter_mut().flat_map(|own| own.connections.values_mut());
+            tasks.for_each(|task| task.is_stalled = false);
+        }
+        if !self.machines.iter().any(|machine| machine.is_wanted) {
+            self.machines[0].is_wanted = true;
+        }
+    }
+
     fn close_all(&mut self) {
         let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
         let handles = processes.flat_map(|process| process.delivery.registry.iter());
@@ -254,7 +259,8 @@ impl World {
         }
     }
 
-    pub(crate) fn step(&mut self) {
+    /// A step without the calls of backends.
+    pub(crate) fn step_nodes(&mut self) {
         self.now += STEP;
         for index in 0..self.machines.len() {
             if let Some(process) = &self.machines[index].process {
@@ -287,6 +293,10 @@ impl World {
         }
         self.carry_requests();
         self.turn_clients();
+    }
+
+    pub(crate) fn step(&mut self) {
+        self.step_nodes();
         self.turn_events();
         self.turn_backends();
         self.turn_memberships();

@@ -7,7 +7,6 @@ use posthorn_cluster::gaps::Missed;
 use posthorn_proto::cluster::v1::cell_call::Action;
 use posthorn_proto::cluster::v1::cell_scope::Names;
 use posthorn_proto::cluster::v1::{CellAnswer, CellCall, CellScope};
-use posthorn_runtime::telemetry::TraceSpan;
 use posthorn_session::histories::page::Page;
 use posthorn_types::connection::message::Message;
 use posthorn_types::ids::{CellId, ConnectionId};
@@ -64,10 +63,13 @@ fn check_action(action: Action) {
     }
     if let Some(request) = decode_command(&action) {
         assert_eq!(wire::scope_of(&request.topic), wire::scope_of(&topic()));
-        assert_same(&decode_command(&encode_command(&request)), &Some(request));
+        assert_same(&decode_command(&stage_wire::encode_command(&request)), &Some(request));
     }
-    if let Some(call) = StageCall::decode(action.clone()) {
-        assert_same(&StageCall::decode(call.encode()), &StageCall::decode(action));
+    if let Some(call) = stage_wire::decode_call(action.clone()) {
+        assert_same(
+            &stage_wire::decode_call(stage_wire::encode_call(call)),
+            &stage_wire::decode_call(action),
+        );
     }
 }
 
@@ -102,10 +104,6 @@ fn decode_command(action: &Action) -> Option<AudienceRequest> {
     stage_wire::decode_command(&topic(), command)
 }
 
-fn encode_command(request: &AudienceRequest) -> Action {
-    stage_wire::encode_command(request, &TraceSpan::default())
-}
-
 fn actions(position: Position, post: Post) -> Vec<Action> {
     let publish = AudienceRequest {
         topic: topic(),
@@ -123,10 +121,15 @@ fn actions(position: Position, post: Post) -> Vec<Action> {
             start: Start::After(position),
             messages_max: 1,
         },
+        StageCall::Exchange { audience: topic().audience, exchange: "step".into() },
         StageCall::Missed(Missed::Topics([topic().audience].into())),
         StageCall::Awaited { position, has_members: true, wait: Duration::from_secs(1) },
     ];
-    calls.into_iter().map(StageCall::encode).chain([encode_command(&publish)]).collect()
+    calls
+        .into_iter()
+        .map(stage_wire::encode_call)
+        .chain([stage_wire::encode_command(&publish)])
+        .collect()
 }
 
 fn answers(position: Position, post: Post) -> [CellAnswer; 4] {

@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use posthorn_cluster::gaps::Missed;
+pub use posthorn_core::delivery::cells::links::StageCall;
 use posthorn_proto::cluster::v1::cell_audience::Members;
 use posthorn_proto::cluster::v1::cell_call::Action;
 use posthorn_proto::cluster::v1::history_page::Gap as WireGap;
 use posthorn_proto::cluster::v1::{
     ArrivalQuestion, AudienceCommand, AudienceDetails, CellAnswer, CellAudience, FinishedAttempt,
-    HistoryDeletion, HistoryPage, HistoryRead, MissedPublishes,
+    HistoryDeletion, HistoryExchange, HistoryPage, HistoryRead, MissedPublishes,
 };
-use posthorn_runtime::telemetry::TraceSpan;
 use posthorn_session::histories::page::Page;
 use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::message::command::{AudienceRequest, Command};
-use posthorn_types::message::history::{Gap, HistoryError, Position, Start};
-use posthorn_types::message::outcome::{DeliverError, Reached};
-use posthorn_types::message::post::Body;
+use posthorn_types::message::history::{Gap, HistoryError, Start};
+use posthorn_types::message::outcome::{DeliverError, OtherCells, Reached};
+use posthorn_types::message::post::{Body, Stamping};
 use posthorn_types::message::topic::{Audience, Topic};
 use prost::Message as _;
 
@@ -25,92 +25,77 @@ use crate::cells::wire;
 use crate::delivery::wire::records::{decode_position, encode_position};
 use crate::delivery::wire::{answers, decode_publish, encode_publish, for_cells};
 
-/// A call other than a command. Its topics are in the stage that its scope names.
-#[derive(Debug)]
-pub enum StageCall {
-    Finished { audience: Audience, key: u64, is_publish: bool },
-    Deletion { audience: Audience, key: Option<u64> },
-    Read { audience: Audience, start: Start, messages_max: u32 },
-    Missed(Missed),
-    Awaited { position: Position, has_members: bool, wait: Duration },
-}
-
-impl StageCall {
-    pub(crate) fn encode(self) -> Action {
-        match self {
-            StageCall::Finished { audience, key, is_publish } => {
-                let audience = Some(encode_audience(&audience));
-                Action::Finished(FinishedAttempt {
-                    audience,
-                    key,
-                    is_publish,
-                    ..Default::default()
-                })
-            }
-            StageCall::Deletion { audience, key } => Action::Deletion(HistoryDeletion {
-                audience: Some(encode_audience(&audience)),
-                key,
-            }),
-            StageCall::Read { audience, start, messages_max } => {
-                let audience = Some(encode_audience(&audience));
-                let read = HistoryRead { audience, messages_max, ..HistoryRead::default() };
-                Action::Read(match start {
-                    Start::Last(last) => HistoryRead { last, ..read },
-                    Start::After(after) => {
-                        HistoryRead { after: Some(encode_position(after)), ..read }
-                    }
-                })
-            }
-            StageCall::Missed(Missed::All) => Action::Missed(MissedPublishes::default()),
-            StageCall::Missed(Missed::Topics(topics)) => {
-                let audiences = topics.iter().map(encode_audience).collect();
-                Action::Missed(MissedPublishes { audiences })
-            }
-            StageCall::Awaited { position, has_members, wait } => {
-                Action::Awaited(ArrivalQuestion {
-                    position: Some(encode_position(position)),
-                    has_members,
-                    wait_ms: wait.as_millis() as u32,
-                })
-            }
+pub(crate) fn encode_call(call: StageCall) -> Action {
+    match call {
+        StageCall::Exchange { audience, exchange } => Action::Exchange(HistoryExchange {
+            audience: Some(encode_audience(&audience)),
+            exchange,
+        }),
+        StageCall::Finished { audience, key, is_publish } => {
+            let audience = Some(encode_audience(&audience));
+            Action::Finished(FinishedAttempt { audience, key, is_publish, ..Default::default() })
         }
-    }
-
-    /// None if it is malformed, or another kind of call.
-    pub fn decode(action: Action) -> Option<StageCall> {
-        Some(match action {
-            Action::Finished(FinishedAttempt { audience, key, is_publish, .. }) => {
-                let audience = decode_audience(audience.unwrap_or_default());
-                StageCall::Finished { audience, key, is_publish }
-            }
-            Action::Deletion(HistoryDeletion { audience, key }) => {
-                StageCall::Deletion { audience: decode_audience(audience?), key }
-            }
-            Action::Read(HistoryRead { audience, after, last, messages_max }) => {
-                let start = after.map(decode_position).map_or(Start::Last(last), Start::After);
-                StageCall::Read { audience: decode_audience(audience?), start, messages_max }
-            }
-            Action::Missed(missed) if missed.audiences.is_empty() => StageCall::Missed(Missed::All),
-            Action::Missed(missed) => {
-                let topics = missed.audiences.into_iter().map(decode_audience);
-                StageCall::Missed(Missed::Topics(topics.collect()))
-            }
-            Action::Awaited(ArrivalQuestion { position, has_members, wait_ms }) => {
-                let wait = Duration::from_millis(wait_ms.into());
-                StageCall::Awaited { position: decode_position(position?), has_members, wait }
-            }
-            Action::Command(_)
-            | Action::Filtered(_)
-            | Action::Audience(_)
-            | Action::Ban(_)
-            | Action::Probe(_) => return None,
-        })
+        StageCall::Deletion { audience, key } => {
+            Action::Deletion(HistoryDeletion { audience: Some(encode_audience(&audience)), key })
+        }
+        StageCall::Read { audience, start, messages_max } => {
+            let audience = Some(encode_audience(&audience));
+            let read = HistoryRead { audience, messages_max, ..HistoryRead::default() };
+            Action::Read(match start {
+                Start::Last(last) => HistoryRead { last, ..read },
+                Start::After(after) => HistoryRead { after: Some(encode_position(after)), ..read },
+            })
+        }
+        StageCall::Missed(Missed::All) => Action::Missed(MissedPublishes::default()),
+        StageCall::Missed(Missed::Topics(topics)) => {
+            let audiences = topics.iter().map(encode_audience).collect();
+            Action::Missed(MissedPublishes { audiences })
+        }
+        StageCall::Awaited { position, has_members, wait } => Action::Awaited(ArrivalQuestion {
+            position: Some(encode_position(position)),
+            has_members,
+            wait_ms: wait.as_millis() as u32,
+        }),
     }
 }
 
-pub(super) fn encode_command(request: &AudienceRequest, span: &TraceSpan) -> Action {
+/// None if it is malformed, or another kind of call.
+pub fn decode_call(action: Action) -> Option<StageCall> {
+    Some(match action {
+        Action::Exchange(HistoryExchange { audience, exchange }) => {
+            StageCall::Exchange { audience: decode_audience(audience?), exchange }
+        }
+        Action::Finished(FinishedAttempt { audience, key, is_publish, .. }) => {
+            let audience = decode_audience(audience.unwrap_or_default());
+            StageCall::Finished { audience, key, is_publish }
+        }
+        Action::Deletion(HistoryDeletion { audience, key }) => {
+            StageCall::Deletion { audience: decode_audience(audience?), key }
+        }
+        Action::Read(HistoryRead { audience, after, last, messages_max }) => {
+            let start = after.map(decode_position).map_or(Start::Last(last), Start::After);
+            StageCall::Read { audience: decode_audience(audience?), start, messages_max }
+        }
+        Action::Missed(missed) if missed.audiences.is_empty() => StageCall::Missed(Missed::All),
+        Action::Missed(missed) => {
+            let topics = missed.audiences.into_iter().map(decode_audience);
+            StageCall::Missed(Missed::Topics(topics.collect()))
+        }
+        Action::Awaited(ArrivalQuestion { position, has_members, wait_ms }) => {
+            let wait = Duration::from_millis(wait_ms.into());
+            StageCall::Awaited { position: decode_position(position?), has_members, wait }
+        }
+        Action::Command(_)
+        | Action::Filtered(_)
+        | Action::Audience(_)
+        | Action::Ban(_)
+        | Action::Probe(_) => return None,
+    })
+}
+
+pub(super) fn encode_command(request: &AudienceRequest) -> Action {
     let mut command = AudienceCommand {
-        request: for_cells::encode_for_audience(request, span),
+        request: for_cells::encode_for_audience(request),
         ..AudienceCommand::default()
     };
     if let Some(post) = request.command.post() {
@@ -119,6 +104,9 @@ pub(super) fn encode_command(request: &AudienceRequest, span: &TraceSpan) -> Act
         command.is_last = post.is_last;
         command.is_awaited = post.is_awaited;
         command.is_transient = post.body.is_transient();
+        if let Some(Stamping::Given(stamp)) = post.stamping.as_deref() {
+            command.stamp = stamp.clone();
+        }
     }
     Action::Audience(command)
 }
@@ -132,6 +120,9 @@ pub fn decode_command(stage: &Topic, command: &AudienceCommand) -> Option<Audien
         post.wait_max = Some(wait_max).filter(|time| !time.is_zero());
         post.is_last = command.is_last;
         post.is_awaited = command.is_awaited;
+        if !command.stamp.is_empty() {
+            post.stamping = Some(Box::new(Stamping::Given(Bytes::copy_from_slice(&command.stamp))));
+        }
         if let Body::Typed(content) = &mut post.body {
             content.is_transient = command.is_transient;
             // Only this cell's history may number a message.
@@ -163,6 +154,8 @@ pub fn encode_reached(reached: &Result<Reached, DeliverError>) -> CellAnswer {
             members_seen: reached.members_seen,
             position: reached.position.map(encode_position),
             has_arrived: reached.has_arrived,
+            replication: reached.replication(),
+            is_early: reached.is_early(),
         };
         details.encode_to_vec().into()
     });
@@ -172,7 +165,10 @@ pub fn encode_reached(reached: &Result<Reached, DeliverError>) -> CellAnswer {
 /// None if it is malformed.
 pub(super) fn decode_reached(answer: &CellAnswer) -> Option<Reached> {
     let details = AudienceDetails::decode(&*answer.details).ok()?;
+    let AudienceDetails { replication, is_early, .. } = details;
+    let other_cells = OtherCells { replication, is_early, ..OtherCells::default() };
     Some(Reached {
+        other_cells: (other_cells != OtherCells::default()).then(|| Box::new(other_cells)),
         members: answers::decode_members(details.members, &details.members_end)?,
         members_seen: details.members_seen,
         position: details.position.map(decode_position),

@@ -268,7 +268,7 @@ impl Publishers {
                     tokio::task::yield_now().await;
                 }
                 Step::Reject(offers, why) => {
-                    offers.into_iter().for_each(|own| self.reject(own, why))
+                    offers.into_iter().for_each(|own| self.reject(own, why));
                 }
                 Step::Wait => drop(tokio::time::timeout(ROOM_INTERVAL, answered).await),
                 Step::Done => return,

@@ -89,7 +89,11 @@ fn end_when_written(mut span: TraceSpan) -> Responder {
 
 /// For the owner. None if there is nothing to record.
 pub(super) fn encode(span: &TraceSpan) -> Option<wire::TraceContext> {
-    let TraceContext { trace_id, span_id, .. } = span.context().filter(|trace| trace.is_sampled)?;
+    encode_context(span.context())
+}
+
+pub(super) fn encode_context(context: Option<TraceContext>) -> Option<wire::TraceContext> {
+    let TraceContext { trace_id, span_id, .. } = context.filter(|trace| trace.is_sampled)?;
     let trace_id = u128::from_be_bytes(trace_id.0);
     Some(wire::TraceContext {
         trace_id_high: (trace_id >> 64) as u64,

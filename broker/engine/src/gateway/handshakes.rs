@@ -155,19 +155,14 @@ impl Handshakes {
                 Ok(()) => stage.clients.authorize(info, parts, hub).await,
                 Err(refusal) => Err(reject(refusal)),
             };
-            let authorized = authorized.and_then(|accepted| {
-                let token = token_of(stage, info, parts, &accepted);
-                let anonymous = Identity::of_address(
-                    &info.endpoint.api_id,
-                    &info.endpoint.stage,
-                    info.source_ip,
-                );
-                let client = Identity { users: [accepted.user_id(), None], token, ..anonymous };
-                bans.authorize(&client).map_err(|cause| reject(refusal_of(cause, &client)))?;
-                Ok((accepted, token))
-            });
-            let (mut accepted, token) = authorized
-                .inspect_err(|rejection| request_record::rejection(stage, info, rejection))?;
+            let record = |rejection: &Rejection| request_record::rejection(stage, info, rejection);
+            let mut accepted = authorized.inspect_err(record)?;
+            let token = token_of(stage, info, parts, &accepted);
+            let anonymous =
+                Identity::of_address(&info.endpoint.api_id, &info.endpoint.stage, info.source_ip);
+            let client = Identity { users: [accepted.user_id(), None], token, ..anonymous };
+            let rejection = |cause| reject(refusal_of(cause, &client));
+            bans.authorize(&client).map_err(rejection).inspect_err(record)?;
             if let Some(fault) = &accepted.fault {
                 info!(api = %info.endpoint.api_id, connection = %info.connection, fault, "ignored a part of a client's token");
                 stage.on_rejected(info, "$connect", FailureReason::Credentials, fault);

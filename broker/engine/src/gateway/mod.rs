@@ -113,7 +113,7 @@ impl Gateway {
         };
         let delivery = Delivery::new(driver.clone(), budget(edge), settings);
         let cells = Arc::new(Cells::new(&services));
-        let all_cells = AllCells::new(&services, &delivery, &cells);
+        let all_cells = AllCells::new(&delivery, &cells);
         let publishers = Publishers::new(&services, &delivery, all_cells.clone());
         let presence = Presence::new(&delivery);
         let inbound = Arc::new(Inbound::new(limits.reply_bytes_max, limits.hub_reply_bytes_max));

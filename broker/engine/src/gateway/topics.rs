@@ -154,6 +154,7 @@ impl Topics {
         messages_max: u32,
         deadline: Instant,
     ) -> Result<Page, DeliverError> {
+        let wanted = Wanted { avoids_gaps: true, ..wanted };
         let read = |then| self.delivery.history.read(topic, wanted, messages_max, deadline, then);
         until(deadline, later(read)).await
     }
@@ -168,7 +169,7 @@ impl Topics {
         deadline: Instant,
     ) -> Result<Page, DeliverError> {
         let read = StageCall::Read { audience: topic.audience.clone(), start, messages_max };
-        let answer = self.cells.ask(cell, topic, read.encode(), deadline).await?;
+        let answer = self.cells.ask(cell, topic, stage_wire::encode_call(read), deadline).await?;
         stage_wire::decode_page(answer).ok_or(DeliverError::Unknown)
     }
 

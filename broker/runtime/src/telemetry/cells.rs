@@ -54,7 +54,7 @@ pub(super) fn describe(registry: &mut Registry) {
     registry.describe_gauges(ABSENT, vec![cell()], help);
     let help = "Calls for a group, a user or a stage that have skipped an absent cell.";
     registry.describe_counters(SKIPPED, vec![cell()], help);
-    let help = "Histories whose readers get a reset, because another cell has reported that they may lack its messages.";
+    let help = "Histories whose readers get a reset, because messages of another cell may be missing for good.";
     registry.describe_counters(RESETS, vec![cell()], help);
 }
 

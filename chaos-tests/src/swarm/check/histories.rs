@@ -84,6 +84,7 @@ pub(super) fn resets(facts: &Facts<'_>, findings: &mut Findings) {
                 _ => {
                     may_lose_history(facts, connection.cell, since, at)
                         || is_cut_short(facts, connection, &reset.topic, at)
+                        || is_closed_in_doubt(facts, connection, at)
                 }
             };
             if !has_cause {
@@ -112,7 +113,8 @@ pub(super) fn cells(facts: &Facts<'_>, findings: &mut Findings) {
                 && connection.membership.is_certain(&call.target, call.name, facts.at_rest)
                 && !connection.messages.contains_key(&call.name)
                 && !connection.is_reset(&call.target, call.name, NEVER)
-                && !ends.iter().any(|end| facts.causes.has(*end, call.name, call.ended))
+                && (replicates(facts)
+                    || !ends.iter().any(|end| facts.causes.has(*end, call.name, call.ended)))
             {
                 findings.add("only some readers have a message", &[connection.name, call.name]);
             }
@@ -121,8 +123,25 @@ pub(super) fn cells(facts: &Facts<'_>, findings: &mut Findings) {
 }
 
 pub(super) fn may_lose_history(facts: &Facts<'_>, cell: usize, from: Time, until: Time) -> bool {
-    facts.causes.may_lose_copies(cell, from, until)
-        || facts.plan.has(Feature::AllCells) && facts.causes.may_lack_cell(from, until)
+    let Facts { plan, causes, .. } = facts;
+    if replicates(facts) {
+        // Other cells learn of a loss with the next entry, however late that is.
+        return (0..plan.cell_count())
+            .any(|own| causes.may_lose_copies(own, if own == cell { from } else { 0 }, until));
+    }
+    causes.may_lose_copies(cell, from, until)
+        || plan.has(Feature::AllCells) && causes.may_lack_cell(from, until)
+}
+
+/// Nodes of release 0.6 only report gaps.
+pub(super) fn replicates(facts: &Facts<'_>) -> bool {
+    facts.plan.has(Feature::AllCells) && !facts.plan.has(Feature::LastRelease)
+}
+
+/// Whether a backend has closed the client while another cell could not be asked for its messages.
+fn is_closed_in_doubt(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
+    facts.plan.has(Feature::AllCells)
+        && connection.closes.iter().any(|own| *own < at && facts.causes.may_lack_cell(*own, at))
 }
 
 /// Whether a membership has ended before the client could get the rest of the history.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Findings;
 use super::facts::{CallFacts, Connection, Facts};
+use super::histories::replicates;
 use crate::swarm::history::{ClientKind, Effect, NEVER, Operation, Outcome, Seen, Target, Time};
 use crate::swarm::plan::Feature;
 use crate::swarm::workload::STREAM_PIECES;
@@ -65,6 +66,7 @@ pub(super) fn order(facts: &Facts<'_>, findings: &mut Findings) {
     for connection in facts.connections.values() {
         for sequence in sequences(facts, connection) {
             let mut newest = (0, 0);
+            let mut newest_of_cell = BTreeMap::new();
             let mut newest_in_stream = BTreeMap::new();
             for (at, call) in sequence {
                 let own = (call.name, at);
@@ -76,6 +78,11 @@ pub(super) fn order(facts: &Facts<'_>, findings: &mut Findings) {
                     findings.add("a later call has overtaken this message", &evidence(newest));
                 }
                 newest = newest.max(own);
+                let of_cell = newest_of_cell.entry(call.cell).or_insert(own);
+                if replicates(facts) && !call.reply.position.is_empty() && call.ended < of_cell.0 {
+                    findings.add("messages of one cell are out of order", &evidence(*of_cell));
+                }
+                *of_cell = own.max(*of_cell);
                 if let Some(stream) = call.stream
                     && let Some(earlier) = newest_in_stream.insert(stream, own)
                     && earlier > own
@@ -227,10 +234,12 @@ fn loss_from_history(
     let removals = connection.membership.removals(&call.target);
     let removals = Vec::from_iter(removals.iter().filter(|removal| removal.began > call.ended));
     let removed = removals.iter().find(|one| one.is_certain).map_or(NEVER, |one| one.over);
-    // A cell that was absent may deliver newer messages before it learns of its gap.
+    // While a cell is absent, only the messages of one cell keep their order there.
     let is_stored = is_accepted(facts, call, connection);
-    let is_proof =
-        |later: &CallFacts<'_>| later.name > removed || is_stored && later.target == call.target;
+    let follows = |later: &CallFacts<'_>| is_stored || later.cell == call.cell && replicates(facts);
+    let is_proof = |later: &CallFacts<'_>| {
+        later.name > removed || follows(later) && later.target == call.target
+    };
     let (text, at) = match arrival_after(facts, call, connection, is_proof) {
         Some(at) if at > removed => ("a removal has lost the last message", at),
         Some(at) => ("a history has skipped a message", at),

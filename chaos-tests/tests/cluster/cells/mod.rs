@@ -2,6 +2,7 @@
 
 mod audiences;
 mod calls;
+mod histories;
 mod mock_cell;
 mod permissions;
 mod slips;

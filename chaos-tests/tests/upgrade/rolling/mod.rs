@@ -2,6 +2,8 @@
 
 mod arrivals;
 
+mod mixed_cells;
+
 use std::process::Command;
 
 use posthorn_chaos::releases::LAST;

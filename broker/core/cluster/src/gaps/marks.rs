@@ -16,6 +16,8 @@ pub struct GapMark {
     pub cell: CellId,
     pub api: Arc<str>,
     pub stage: Arc<str>,
+    /// The report is not needed if that cell turns out to replicate histories.
+    pub is_replicated: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

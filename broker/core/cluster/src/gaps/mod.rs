@@ -1,4 +1,5 @@
 //! Remembers the histories of one API that may lack messages in another cell, until that cell has confirmed their report.
+//! Only cells with nodes of release 0.6 need this.
 //!
 //! The names are only in memory. So the run first sets a [mark](marks) in the directory. If it ends, another run *inherits* the
 //! mark, and reports all histories of the stage.
@@ -34,6 +35,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Gaps {
     cell: CellId,
     api: Arc<str>,
+    is_replicated: bool,
     stages: BTreeMap<Arc<str>, OfStage>,
     /// Each with the run that must propose it.
     changes: VecDeque<(NodeRun, GapMarkChange)>,
@@ -69,8 +71,8 @@ struct Size {
 }
 
 impl Gaps {
-    pub fn new(cell: CellId, api: Arc<str>) -> Gaps {
-        Gaps { cell, api, stages: BTreeMap::new(), changes: VecDeque::new() }
+    pub fn new(cell: CellId, api: Arc<str>, is_replicated: bool) -> Gaps {
+        Gaps { cell, api, is_replicated, stages: BTreeMap::new(), changes: VecDeque::new() }
     }
 
     /// `run` is this node's current one.
@@ -132,7 +134,13 @@ impl Gaps {
     }
 
     fn change(&mut self, run: NodeRun, stage: Arc<str>, is_set: bool) {
-        let mark = GapMark { run, cell: self.cell, api: self.api.clone(), stage };
+        let mark = GapMark {
+            run,
+            cell: self.cell,
+            api: self.api.clone(),
+            stage,
+            is_replicated: self.is_replicated,
+        };
         self.changes.push_back((run, GapMarkChange { mark, is_set }));
     }
 }

@@ -216,7 +216,7 @@ impl Node {
 }
 
 fn new_gaps() -> Gaps {
-    Gaps::new(CellId::default(), "api".into())
+    Gaps::new(CellId::default(), "api".into(), false)
 }
 
 fn group(name: &str) -> Audience {

@@ -214,17 +214,20 @@ impl Follows {
         self.by_topic.iter().map(|(id, follow)| (*id, &follow.audience, follow.has_begun))
     }
 
+    /// The position after the last message that has left the topic's waitlist.
+    pub(crate) fn sent(&self, id: TopicId) -> Option<Position> {
+        match self.waitlists.start(id).unwrap_or(self.by_topic.get(&id)?.start) {
+            Start::After(position) => Some(position),
+            Start::Last(_) => None,
+        }
+    }
+
     /// All that the client would have to name when it returns, after it has got `last`.
     pub(crate) fn positions_with(&mut self, now: Instant, last: Position) -> Vec<Position> {
         let carries = now < *self.carried_until.get_or_insert(now + CARRIED_MAX);
         let is_carried =
             |position: &Position| carries && !self.by_topic.contains_key(&position.topic);
-        let followed = self.by_topic.iter().filter_map(|(id, follow)| {
-            match self.waitlists.start(*id).unwrap_or(follow.start) {
-                Start::After(position) => Some(position),
-                Start::Last(_) => None,
-            }
-        });
+        let followed = self.by_topic.keys().filter_map(|id| self.sent(*id));
         let others = followed.chain(self.requested.after.iter().copied().filter(is_carried));
         let others = others.filter(|position| position.topic != last.topic);
         [last].into_iter().chain(others).take(POSITIONS_IN_ONE_MAX).collect()

@@ -22,6 +22,8 @@ pub struct Wanted {
     pub after_key: Option<Arc<str>>,
     /// The client's window, rounded so that clients can share a read.
     pub window: usize,
+    /// For a reader that cannot go on after a gap: the newest messages include none before it.
+    pub avoids_gaps: bool,
 }
 
 /// Messages that follow each other in a history, or values in the order of their keys.
@@ -71,7 +73,7 @@ pub enum Next {
 
 impl From<Start> for Wanted {
     fn from(start: Start) -> Wanted {
-        Wanted { start, after_key: None, window: WANTED_WINDOW_MAX }
+        Wanted { start, after_key: None, window: WANTED_WINDOW_MAX, avoids_gaps: false }
     }
 }
 

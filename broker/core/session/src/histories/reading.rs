@@ -134,6 +134,7 @@ impl<R> Reading<'_, R> {
             start: follow.start,
             after_key: follow.sweep.as_ref().and_then(|sweep| sweep.after_key.clone()),
             window: 1 << window.clamp(1, WANTED_WINDOW_MAX).ilog2(),
+            avoids_gaps: false,
         })
     }
 

@@ -4,7 +4,8 @@
 //! its session tells it.
 //!
 //! A removal or a close first reads the history. A publish succeeds without a silent node, so that node cannot know what it has
-//! missed. The call waits for the read, because afterwards the read could also bring later messages.
+//! missed. The call waits for the read, because afterwards the read could also bring later messages. Before the read,
+//! the history fetches what other cells have accepted. If one cannot be asked, the client is told of a gap.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,9 +19,12 @@ use crate::delivery::history::newest::Newest;
 use crate::delivery::host::{BoxThen, Host, Responder};
 use crate::delivery::local::handle::Handle;
 use crate::delivery::rules::HistoryRules;
+use crate::delivery::tally::Tally;
 
 /// How long a removal waits for messages from the history, and a close for a client that has just lost its socket.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+/// A ban must close its clients however slow a link is. This outlasts the failover of a link.
+const PULL_MAX: Duration = Duration::from_secs(7);
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(64);
 
@@ -29,6 +33,8 @@ pub(super) struct Ending<H: Host> {
     handle: Arc<Handle<H>>,
     kind: Kind,
     histories: Vec<Topic>,
+    /// Those that may lack messages of another cell.
+    incomplete: Vec<Topic>,
 }
 
 #[derive(Clone, Copy)]
@@ -67,12 +73,32 @@ impl<H: Host> Ending<H> {
             };
             let histories: Vec<_> = ended.map(|one| handle.topic(one)).filter(is_owed).collect();
             let waits = !histories.is_empty() || kind.awaits_return(session, now);
-            waits.then(|| Ending { handle: handle.clone(), kind, histories })
+            waits.then(|| Ending {
+                handle: handle.clone(),
+                kind,
+                histories,
+                incomplete: Vec::new(),
+            })
         })
     }
 
     /// Continues with the newest position of each history, when the change must be made.
-    pub(super) fn prepare(mut self, newest: &Arc<Newest<H>>, then: BoxThen<Vec<Position>>) {
+    pub(super) fn prepare(self, newest: &Arc<Newest<H>>, then: BoxThen<Vec<Position>>) {
+        let histories = self.histories.clone();
+        let deadline = self.handle.host().now() + PULL_MAX;
+        let reader = newest.clone();
+        let pulled = Tally::new(self, move |ending: Self| ending.read(&reader, then));
+        for topic in histories {
+            let pulled = pulled.split();
+            newest.history.catch_up.pull(&topic.clone(), deadline, move |unreachable| {
+                let incomplete = (!unreachable.is_empty()).then_some(topic);
+                pulled.add(|ending| ending.incomplete.extend(incomplete));
+            });
+        }
+        pulled.finish();
+    }
+
+    fn read(mut self, newest: &Arc<Newest<H>>, then: BoxThen<Vec<Position>>) {
         let histories = std::mem::take(&mut self.histories);
         newest.find(&self.handle.clone(), histories, move |positions| {
             let deadline = self.handle.host().now() + WAIT_MAX;
@@ -97,9 +123,22 @@ impl<H: Host> Ending<H> {
             kind => kind.awaits_return(session, now),
         });
         if !waits || now >= deadline {
+            self.warn_of_gaps(now);
             return then(newest);
         }
         host.after(pause, move || self.wait(newest, deadline, PAUSE_MAX.min(pause * 2), then));
+    }
+
+    fn warn_of_gaps(&self, now: Instant) {
+        for topic in &self.incomplete {
+            self.handle.with(|session, out| match self.kind {
+                Kind::Removal if !session.warn_of_gap(now, topic, out) => {
+                    session.close_for_gap(now, out);
+                }
+                Kind::FinalClose => _ = session.warn_of_gap(now, topic, out),
+                Kind::Removal | Kind::Close => (),
+            });
+        }
     }
 }
 

@@ -9,12 +9,19 @@ use posthorn_session::histories::page::PageOfValues;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::content::{Content, DataType};
 use posthorn_types::message::history::{Gap, Mark, Position, Start, ValueKey, Version};
-use posthorn_types::message::post::{Body, Post};
+use posthorn_types::message::post::{Body, Post, Stamping};
 use posthorn_types::message::topic::TopicId;
 use prost::Message as _;
 
-use crate::delivery::peers::rpc::{Entry, Reply, Stored, WriterVersion};
+use crate::delivery::peers::rpc::{Entry, Reply, Stamp, Stored, WriterVersion};
 
+/// A page with such a message fits into an answer between nodes.
+pub(crate) const BYTES_MAX: usize = 960 * 1024;
+pub(crate) const STAMP_BYTES_MAX: usize = 48;
+/// The first byte of the field `stamp`.
+const STAMP_TAG: u8 = 12 << 3 | 2;
+/// A body with only the field `is_gap`.
+pub(crate) const GAP: &[u8] = &[13 << 3, 1];
 /// In the order of their numbers.
 const DATA_TYPES: [DataType; 4] =
     [DataType::Text, DataType::Json, DataType::Binary, DataType::Protobuf];
@@ -39,21 +46,44 @@ pub(crate) fn encode(post: &Post, except: &BTreeSet<ConnectionId>, is_awaited: b
         key: content.key.as_ref().map(|key| key.name.to_string()),
         removes: content.key.as_ref().is_some_and(|key| key.is_removed),
         is_awaited,
+        stamp: None,
+        is_gap: false,
     };
     stored.encode_to_vec().into()
+}
+
+/// The stamp comes first, so it can be read without the rest.
+pub(crate) fn with_stamp(stamp: Stamp, body: &[u8]) -> Bytes {
+    let stamp = Stored { stamp: Some(stamp), ..Stored::default() }.encode_to_vec();
+    [&stamp, body].concat().into()
+}
+
+/// The first [`STAMP_BYTES_MAX`] bytes of the body are enough.
+pub(crate) fn stamp_of(body: &[u8]) -> Option<Stamp> {
+    let [STAMP_TAG, rest @ ..] = &body[..body.len().min(STAMP_BYTES_MAX)] else { return None };
+    Stamp::decode_length_delimited(rest).ok()
+}
+
+pub(crate) fn is_gap(entry: &Entry) -> bool {
+    entry.body.as_deref() == Some(GAP)
 }
 
 /// Whether one body may be a repetition of the other. Only one of the attempts may wait for the arrival.
 pub(crate) fn is_same_message(first: &Bytes, second: &Bytes) -> bool {
     let message = |body: &Bytes| {
-        Stored::decode(body.clone()).ok().map(|stored| Stored { is_awaited: false, ..stored })
+        Stored::decode(body.clone()).ok().map(|stored| Stored {
+            is_awaited: false,
+            stamp: None,
+            ..stored
+        })
     };
     first == second || message(first).is_some_and(|first| Some(first) == message(second))
 }
 
 /// The version is not part of the body. So it takes no room of the history, and a repetition may have another.
 pub(super) fn of(post: &Post, key: u64, body: Bytes) -> Entry {
-    let entry = Entry { key, body: Some(body), ..Entry::default() };
+    let wants_stamp = matches!(post.stamping.as_deref(), Some(Stamping::Wanted));
+    let entry = Entry { key, body: Some(body), wants_stamp, ..Entry::default() };
     match post.body.version() {
         None => entry,
         Some(Version::Shared(version)) => Entry { version, ..entry },
@@ -85,6 +115,7 @@ fn decode_with_version(
         key,
         removes,
         is_awaited,
+        ..
     } = Stored::decode(body).unwrap_or_default();
     let data_type = DATA_TYPES.get(data_type as usize).copied().unwrap_or(DataType::Binary);
     let mut content = Content::new(data_type, payload).with_event(event);

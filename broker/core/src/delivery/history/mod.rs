@@ -5,9 +5,11 @@
 //!
 //! The messages of this node for one topic travel in batches, one at a time. So they keep their order when they are repeated.
 
+mod catch_up;
 pub(crate) mod entry;
 pub(crate) mod newest;
 mod placement;
+mod primaries;
 pub(crate) mod readers;
 pub(crate) mod renewals;
 
@@ -16,40 +18,42 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use posthorn_cluster::assignments::{Assignment, VERSION, partition_of};
-use posthorn_cluster::directory::{VERSION_4, VERSION_5};
+use bytes::Bytes;
+use posthorn_cluster::directory::VERSION_5;
 use posthorn_cluster::placement::mix;
 use posthorn_session::histories::page::{Page, Wanted};
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::ids::{DiskId, NodeRun};
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::history::{HistoryError, Position, Retention, Start};
-use posthorn_types::message::outcome::{DeliverError, Reached};
+use posthorn_types::message::outcome::{CellFault, DeliverError, Reached};
+use posthorn_types::message::post::Stamping;
 use posthorn_types::message::topic::{Topic, TopicId};
 use posthorn_types::sync::Mutex;
+use prost::Message as _;
 
+use crate::delivery::cells::Cells;
+use crate::delivery::history::catch_up::CatchUp;
 use crate::delivery::history::placement::Candidates;
+use crate::delivery::history::primaries::{PAUSE_MAX, PAUSE_MIN, Primaries};
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::peers::Peers;
-use crate::delivery::peers::request::{Lost, Total};
-use crate::delivery::peers::rpc::{Appended, Call, Entry, Reply, Rpc, Verdict};
+use crate::delivery::peers::request::Total;
+use crate::delivery::peers::rpc::{Appended, Call, Entry, Exchange, Reply, Shipment, Verdict};
 use crate::delivery::rules::HistoryRules;
-use crate::delivery::settings::{CHANGE_TIMEOUT, fan_out_time};
 
-/// A page with such a message fits into an answer between nodes.
-const MESSAGE_BYTES_MAX: usize = 960 * 1024;
 const BATCH_MESSAGES_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 256 * 1024;
 /// Limits for the messages that wait for one topic, and for the number of such topics. Clients have their own.
 const WAITING_MAX: usize = 16 * 1024;
 const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(64);
 
 /// Calls the primaries of histories, at any node.
 pub struct HistoryClient<H: Host> {
     host: Arc<H>,
-    peers: Arc<Peers<H>>,
+    primaries: Arc<Primaries<H>>,
+    pub catch_up: Arc<CatchUp<H>>,
+    pub(crate) cells: Arc<Cells<H>>,
     pub(crate) rules: Arc<HistoryRules<H>>,
     pub(crate) candidates: Arc<Candidates<H>>,
     appends: Appends,
@@ -72,6 +76,8 @@ struct Append {
     entry: Entry,
     deadline: Instant,
     may_have_arrived: bool,
+    /// It ends the history, which must first fetch the entries of other cells.
+    awaits_cells: bool,
     then: BoxThen<Total>,
 }
 
@@ -82,11 +88,21 @@ impl<H: Host> HistoryClient<H> {
         rules: &Arc<HistoryRules<H>>,
         disk: DiskId,
     ) -> Arc<Self> {
-        Arc::new(HistoryClient {
+        let candidates = Candidates::new(host, peers);
+        let cells = Cells::new(host, rules);
+        let primaries = Arc::new(Primaries {
             host: host.clone(),
             peers: peers.clone(),
             rules: rules.clone(),
-            candidates: Candidates::new(host, peers),
+            candidates: candidates.clone(),
+        });
+        Arc::new(HistoryClient {
+            host: host.clone(),
+            catch_up: CatchUp::new(host, &cells, &primaries),
+            primaries,
+            cells,
+            rules: rules.clone(),
+            candidates,
             appends: Appends::default(),
             disk,
             uniques: AtomicU64::new(0),
@@ -121,8 +137,14 @@ impl<H: Host> HistoryClient<H> {
             return then(Err(DeliverError::NO_QUORUM));
         };
         let body = entry::encode(post, &request.except, post.is_awaited && is_upgraded());
-        if body.len() > MESSAGE_BYTES_MAX {
+        if body.len() > entry::BYTES_MAX {
             return then(Err(DeliverError::History(HistoryError::TooLarge)));
+        }
+        let key = post.idempotency_key.map_or_else(|| self.unique(run), |key| key.within(0));
+        if let Some(Stamping::Given(stamp)) = post.stamping.as_deref()
+            && self.cells.is_upgraded()
+        {
+            return self.append_forwarded(topic, entry::of(post, key, body), stamp, deadline, then);
         }
         let (place, mut topics) = (key_of(topic), self.appends.0.lock());
         let is_busy = match topics.get(&place) {
@@ -134,14 +156,42 @@ impl<H: Host> HistoryClient<H> {
             return then(Err(DeliverError::BUSY));
         }
         let (is_first, queue) = (!topics.contains_key(&place), topics.entry(place).or_default());
-        let key = post.idempotency_key.map_or_else(|| self.unique(run), |key| key.within(0));
         queue.bytes += body.len();
         let entry = entry::of(post, key, body);
-        queue.waiting.push_back(Append { entry, deadline, may_have_arrived: false, then });
+        let awaits_cells = entry.wants_stamp && post.is_last;
+        queue.waiting.push_back(Append {
+            entry,
+            deadline,
+            may_have_arrived: false,
+            awaits_cells,
+            then,
+        });
         drop(topics);
         if is_first {
             self.clone().send_appends(topic.clone(), retention, PAUSE_MIN);
         }
+    }
+
+    /// The stamp keeps its order, so it needs no queue. In one, it could wait for an entry that is behind it.
+    fn append_forwarded(
+        &self,
+        topic: &Topic,
+        mut entry: Entry,
+        stamp: &[u8],
+        deadline: Instant,
+        then: BoxThen<Total>,
+    ) {
+        let Ok(shipment) = Shipment::decode(stamp) else { return then(Err(DeliverError::Unknown)) };
+        entry.body = entry.body.map(|body| entry::with_stamp(shipment.newest, &body));
+        let exchange = Some(Box::new(Exchange { shipment: Some(shipment), ..Exchange::default() }));
+        let call = Call { entries: vec![entry], exchange, ..Call::default() };
+        let id = topic.id();
+        self.primaries.call_until(topic.clone(), call, deadline, move |reply| {
+            then(reply.and_then(|reply| {
+                let of_call = Appended::from(Err(reply.verdict()));
+                total(id, &reply, reply.appended.first().unwrap_or(&of_call))
+            }));
+        });
     }
 
     /// Whether several batches of this node wait for the topic's primary. Senders that can wait should do so.
@@ -153,7 +203,7 @@ impl<H: Host> HistoryClient<H> {
 
     /// Only one call for a topic runs at a time.
     fn send_appends(self: Arc<Self>, topic: Topic, retention: Retention, pause: Duration) {
-        let (batch, late) = self.appends.take(&topic, self.host.now());
+        let (mut batch, late) = self.appends.take(&topic, self.host.now());
         for Append { may_have_arrived, then, .. } in late {
             then(Err(if may_have_arrived {
                 DeliverError::Unknown
@@ -164,18 +214,30 @@ impl<H: Host> HistoryClient<H> {
         if batch.is_empty() {
             return;
         }
+        let ends = batch.iter().filter(|append| append.awaits_cells);
+        if let Some(deadline) = ends.map(|end| end.deadline).max() {
+            return self.catch_up.clone().pull(&topic.clone(), deadline, move |unreachable| {
+                let bits = unreachable.iter().fold(0, |bits, cell| bits | 1 << cell.number());
+                for end in batch.iter_mut().filter(|append| append.awaits_cells) {
+                    end.awaits_cells = false;
+                    end.entry.unreachable_cells = bits;
+                }
+                self.appends.put_back(&topic, batch, false);
+                self.send_appends(topic, retention, pause);
+            });
+        }
         // The settings may change while a topic stays busy.
         let retention = self.rules.of(&topic).map_or(retention, |rule| rule.retention);
         let entries = batch.iter().map(|append| append.entry.clone()).collect();
         let call = Call { topic: (&topic).into(), retention, entries, ..Call::default() };
-        self.clone().call_primary(&topic.clone(), call, move |reply| {
+        self.primaries.clone().call(&topic.clone(), call, move |reply| {
             match reply {
                 Ok(reply) if reply.appended.len() == batch.len() => {
-                    let position = Position { topic: topic.id(), epoch: reply.epoch, offset: 0 };
+                    let id = topic.id();
                     batch
                         .into_iter()
                         .zip(&reply.appended)
-                        .for_each(|(append, result)| (append.then)(total(position, result)));
+                        .for_each(|(append, result)| (append.then)(total(id, &reply, result)));
                 }
                 Err(DeliverError::Overloaded)
                     if !batch.iter().any(|append| append.may_have_arrived) =>
@@ -207,7 +269,7 @@ impl<H: Host> HistoryClient<H> {
         deadline: Instant,
         then: impl Then<Result<Page, DeliverError>>,
     ) {
-        let (id, Wanted { start, after_key, window }) = (topic.id(), wanted.into());
+        let (id, Wanted { start, after_key, window, avoids_gaps }) = (topic.id(), wanted.into());
         let (epoch, offset) = match start {
             Start::Last(count) => (None, count.into()),
             Start::After(position) => (Some(position.epoch), position.offset),
@@ -218,18 +280,22 @@ impl<H: Host> HistoryClient<H> {
             _ => epoch.map(|_| window as u32 * 8),
         };
         let after_key = after_key.as_deref().map(str::to_owned);
-        let call = Call { epoch, offset, messages_max, after_key, bytes_max, ..Call::default() };
+        let call = Call {
+            epoch,
+            offset,
+            messages_max,
+            after_key,
+            bytes_max,
+            avoids_gaps,
+            ..Call::default()
+        };
         let page = move |reply| entry::page_of(id, start, reply);
-        self.clone().call_until(
-            topic,
-            call,
-            deadline,
-            PAUSE_MIN,
-            Box::new(move |reply| then(reply.map(page))),
-        );
+        self.primaries.call_until(topic, call, deadline, move |reply| then(reply.map(page)));
     }
 
     /// Deletes all messages, and lets an ended history continue. Readers that have got them all notice nothing.
+    ///
+    /// Entries of other cells could arrive afterwards. So it fetches them first, and must be repeated if that fails.
     pub fn delete(
         self: &Arc<Self>,
         topic: Topic,
@@ -238,78 +304,16 @@ impl<H: Host> HistoryClient<H> {
         then: impl Then<Total>,
     ) {
         let call = Call { deletes: true, key, ..Call::default() };
-        let reached =
-            |reply: Reply| Reached { is_repeated: reply.is_repeated, ..Reached::default() };
-        self.clone().call_until(
-            topic,
-            call,
-            deadline,
-            PAUSE_MIN,
-            Box::new(move |reply| then(reply.map(reached))),
-        );
-    }
-
-    fn call_until(
-        self: Arc<Self>,
-        topic: Topic,
-        call: Call,
-        deadline: Instant,
-        pause: Duration,
-        then: BoxThen<Result<Reply, DeliverError>>,
-    ) {
-        let Some(rule) = self.rules.of(&topic) else {
-            return then(Err(DeliverError::History(HistoryError::NotKept)));
-        };
-        let attempt = Call { topic: (&topic).into(), retention: rule.retention, ..call.clone() };
-        self.clone().call_primary(&topic.clone(), attempt, move |reply| match reply {
-            // A repetition could delete later messages.
-            Err(DeliverError::Unknown) if call.deletes => then(reply),
-            Err(DeliverError::NO_PRIMARY | DeliverError::Unknown)
-                if self.host.now() + pause < deadline =>
-            {
-                let (host, next) = (self.host.clone(), PAUSE_MAX.min(pause * 2));
-                host.after(pause, move || self.call_until(topic, call, deadline, next, then));
+        let this = self.clone();
+        self.catch_up.pull(&topic.clone(), deadline, move |unreachable| {
+            if this.host.now() >= deadline {
+                return then(Err(DeliverError::Unknown));
             }
-            reply => then(reply),
-        });
-    }
-
-    /// Makes one attempt. If the primary is silent or behind, its standby gets the call and takes over.
-    fn call_primary(
-        self: Arc<Self>,
-        topic: &Topic,
-        mut call: Call,
-        then: impl Then<Result<Reply, DeliverError>>,
-    ) {
-        let (lane, id) = (topic.id().0, partition_of(topic.id()));
-        let (Assignment { term, primary, standby }, version, fan_out) =
-            self.host.directory(|directory| {
-                (directory.assignment(id), directory.version(), fan_out_time(directory))
-            });
-        let to = match (primary, standby) {
-            _ if version < VERSION || call.retention.keeps_values() && version < VERSION_4 => None,
-            (Some(primary), Some(standby))
-                if self.peers.is_unfit(primary) && !self.host.is_behind(standby.node) =>
-            {
-                call.silent_term = Some(term);
-                Some(standby)
-            }
-            _ => primary.or(standby).or_else(|| self.candidates.of(id).first().copied()),
-        };
-        let Some(to) = to else {
-            return self.host.after(Duration::ZERO, || then(Err(DeliverError::NO_PRIMARY)));
-        };
-        let timeout =
-            CHANGE_TIMEOUT + if call.entries.is_empty() { Duration::ZERO } else { fan_out };
-        self.peers.call_unless_silent(to, lane, Rpc::Call(call), timeout, |reply| {
-            then(match reply.map(|reply| (reply.verdict(), reply)) {
-                Ok((Verdict::Done, reply)) => Ok(reply),
-                Ok((Verdict::Full, _)) => Err(DeliverError::Overloaded),
-                Ok((Verdict::Refused, _)) | Err(Lost::Busy | Lost::Refused | Lost::NotSent) => {
-                    Err(DeliverError::NO_PRIMARY)
-                }
-                Ok(_) | Err(Lost::Unknown) => Err(DeliverError::Unknown),
-            });
+            let reached = move |reply: Reply| match unreachable.first() {
+                Some(cell) => Err(DeliverError::of_cell(*cell, CellFault::Absent)),
+                None => Ok(Reached { is_repeated: reply.is_repeated, ..Reached::default() }),
+            };
+            this.primaries.call_until(topic, call, deadline, |reply| then(reply.and_then(reached)));
         });
     }
 
@@ -321,7 +325,7 @@ impl<H: Host> HistoryClient<H> {
 
     /// The number of topics with messages that wait.
     pub(crate) fn len(&self) -> usize {
-        self.appends.0.lock().len()
+        self.appends.0.lock().len() + self.catch_up.len()
     }
 }
 
@@ -363,7 +367,7 @@ impl Appends {
 
 impl Append {
     fn bytes(&self) -> usize {
-        self.entry.body.as_ref().map_or(0, bytes::Bytes::len)
+        self.entry.body.as_ref().map_or(0, Bytes::len)
     }
 }
 
@@ -372,9 +376,11 @@ fn key_of(topic: &Topic) -> (TopicId, Topic) {
     (topic.id(), topic.clone())
 }
 
-fn total(position: Position, appended: &Appended) -> Total {
+fn total(topic: TopicId, reply: &Reply, appended: &Appended) -> Total {
     let Appended { offset, accepted, nodes_unknown, members_seen, busy_ms, .. } = *appended;
-    let (position, busy) = (Some(position.at(offset)), Duration::from_millis(busy_ms.into()));
+    let position = (offset > 0).then_some(Position { topic, epoch: reply.epoch, offset });
+    let busy = Duration::from_millis(busy_ms.into());
+    let stamp = reply.stamps.get(&offset).map(|stamp| Bytes::copy_from_slice(stamp));
     match appended.verdict() {
         Verdict::Done => Ok(Reached {
             accepted,
@@ -382,8 +388,13 @@ fn total(position: Position, appended: &Appended) -> Total {
             members_seen,
             busy,
             position,
-            ..Reached::default()
+            ..stamp.map(Reached::of_replication).unwrap_or_default()
         }),
+        Verdict::Early => {
+            let mut reached = Reached::default();
+            reached.other_cells_mut().is_early = true;
+            Ok(reached)
+        }
         Verdict::Outdated => Ok(Reached { is_outdated: true, ..Reached::default() }),
         Verdict::Full => Err(DeliverError::Overloaded),
         Verdict::Ended => Err(DeliverError::History(HistoryError::Ended)),

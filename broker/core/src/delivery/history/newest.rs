@@ -13,6 +13,7 @@ use posthorn_types::message::topic::Topic;
 use posthorn_types::sync::Mutex;
 
 use crate::delivery::history::HistoryClient;
+use crate::delivery::history::primaries::FAILURES_MAX;
 use crate::delivery::history::readers::Readers;
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::local::Local;
@@ -21,13 +22,11 @@ use crate::delivery::tally::Tally;
 
 /// Reads of this node at the same time.
 const CONCURRENT_MAX: usize = 64;
-/// A read that fails is repeated for this long, which outlasts the change of a primary. One that only waits is not given up.
-const FAILURES_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) struct Newest<H: Host> {
     host: Arc<H>,
     local: Arc<Local<H>>,
-    history: Arc<HistoryClient<H>>,
+    pub(crate) history: Arc<HistoryClient<H>>,
     pub(crate) readers: Arc<Readers<H>>,
     state: Mutex<State>,
 }

@@ -1,4 +1,5 @@
-//! Gives histories new epochs, because they may lack messages that another cell has accepted. Their readers then get a reset.
+//! Receives the report that histories may lack messages of another cell. Their readers then get a reset. Reports are sent only
+//! while one of the two cells has nodes of release 0.6.
 //!
 //! One renewal is on its way at a time, so that a stage with many histories does not flood their standbys.
 

@@ -1,15 +1,20 @@
 //! The effect of one call on one history at its primary.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use posthorn_session::histories::page::PAGE_BYTES_MAX;
 use posthorn_types::message::history::ValueKey;
 use posthorn_types::message::topic::Topic;
+use prost::Message as _;
 
 use crate::delivery::history::entry;
 use crate::delivery::partitions::empty::MINUTE_S;
+use crate::delivery::partitions::exchange::{self, Import};
 use crate::delivery::partitions::histories::History;
+use crate::delivery::partitions::origins::Here;
 use crate::delivery::partitions::values::{Room, Values};
-use crate::delivery::peers::rpc::{Appended, Call, Entry, Part, Reply, Verdict};
+use crate::delivery::peers::rpc::{Appended, Call, Entry, Exchange, Part, Reply, Verdict};
 
 /// Values that one call removes for their age.
 const EXPIRED_MAX: usize = 256;
@@ -49,6 +54,7 @@ pub(super) fn perform(
     history: &mut History,
     call: &mut Call,
     circumstances: &Circumstances<'_>,
+    here: &mut Here<'_>,
 ) -> (Reply, Option<Part>) {
     let now = circumstances.now;
     let is_replaced =
@@ -57,6 +63,7 @@ pub(super) fn perform(
     if is_new {
         *history = History::new((circumstances.unique)(), call.retention);
         history.is_in_doubt = is_replaced;
+        history.created_at = now;
     }
     // The standby may not see a member that leaves soon.
     let is_use_news = history.used_at / MINUTE_S != now / MINUTE_S;
@@ -65,13 +72,18 @@ pub(super) fn perform(
     history.expire(now);
 
     let from = history.last;
-    let mut writer = Writer { history, circumstances, added: Vec::new() };
-    let appended = writer.write(call);
-    let added = writer.added;
-    let mut reply = Reply { appended, ..Reply::from(Verdict::Done) };
+    let mut writer = Writer { history, circumstances, added: Vec::new(), stamps: BTreeMap::new() };
+    let mut reply = Reply::from(Verdict::Done);
+    match &call.exchange {
+        Some(exchange) => writer.exchange(here, exchange, &call.entries, &mut reply),
+        None => reply.appended = writer.write(here, call),
+    }
+    let Writer { added, stamps, .. } = writer;
+    reply.stamps = stamps;
     read(history, call, &mut reply);
 
-    let is_changed = is_new || is_use_news || call.deletes || !added.is_empty();
+    let is_changed =
+        is_new || is_use_news || call.deletes || call.exchange.is_some() || !added.is_empty();
     let deletes = call.deletes || is_replaced;
     let part = is_changed.then(|| Part { deletes, ..history.part(topic, from, added) });
     (reply, part)
@@ -83,19 +95,34 @@ struct Writer<'w> {
     circumstances: &'w Circumstances<'w>,
     /// The entries that the standby needs.
     added: Vec<Entry>,
+    /// By offset.
+    stamps: BTreeMap<u64, Vec<u8>>,
 }
 
 impl Writer<'_> {
+    fn exchange(&mut self, here: &Here<'_>, step: &Exchange, entries: &[Entry], reply: &mut Reply) {
+        let history = &mut *self.history;
+        if let Some(shipment) = &step.shipment {
+            let unique = self.circumstances.unique;
+            let mut import = Import { history, here, unique, added: &mut self.added };
+            import.append(shipment, entries, reply);
+        }
+        reply.exchange = Some(Box::new(match &step.holdings {
+            Some(holdings) => exchange::export(history, here, holdings),
+            None => Exchange {
+                holdings: Some(history.origins.holdings(here.cell)),
+                ..Exchange::default()
+            },
+        }));
+    }
+
     /// Returns the outcome of each entry.
-    fn write(&mut self, call: &mut Call) -> Vec<Appended> {
+    fn write(&mut self, here: &mut Here<'_>, call: &mut Call) -> Vec<Appended> {
         if self.circumstances.origin == Origin::Expiry {
             call.entries = self.removals_of_old_values();
         }
-        let outcomes = call.entries.iter_mut().map(|entry| match self.append(entry) {
-            Ok(offset) => Appended { verdict: Verdict::Done.into(), offset, ..Appended::default() },
-            Err(refusal) => Appended { verdict: refusal.into(), ..Appended::default() },
-        });
-        let outcomes = outcomes.collect();
+        let outcomes =
+            call.entries.iter_mut().map(|entry| self.append(here, entry).into()).collect();
         if call.deletes {
             self.delete();
         }
@@ -121,14 +148,12 @@ impl Writer<'_> {
     }
 
     /// Returns the message's offset, also if it is repeated. A value's entry gets the shared version that its key has then.
-    fn append(&mut self, change: &mut Entry) -> Result<u64, Verdict> {
+    fn append(&mut self, here: &mut Here<'_>, change: &mut Entry) -> Result<u64, Verdict> {
         let history = &*self.history;
         let key = &change.key;
         let body = change.body.get_or_insert_default().clone();
         if let Some(offset) = history.find(*key) {
-            let is_same =
-                history.body(offset).is_none_or(|kept| entry::is_same_message(&kept, &body));
-            return is_same.then_some(offset).ok_or(Verdict::KeyReused);
+            return history.may_have(offset, &body).then_some(offset).ok_or(Verdict::KeyReused);
         }
         let (value_key, is_last) = entry::head(&body);
         if self.circumstances.origin == Origin::Caller
@@ -141,10 +166,25 @@ impl Writer<'_> {
             change.version = change.version.max(values.version_of(name));
         }
         self.admit(value_key, &body)?;
+        if change.wants_stamp && self.history.values.is_none() {
+            self.stamp(here, change, &body);
+        }
         self.history.push(self.circumstances.now, change);
         self.history.has_ended = is_last;
         self.added.push(change.clone());
         Ok(self.history.last)
+    }
+
+    fn stamp(&mut self, here: &mut Here<'_>, change: &mut Entry, body: &[u8]) {
+        let origins = self.history.origins.0.iter().map(|origin| origin.newest);
+        let mut writers = origins.filter(|newest| newest.number > 0);
+        // A reader may stop at the end, so a later reset would not help.
+        if writers.any(|newest| change.unreachable_cells & 1 << newest.cell != 0) {
+            self.added.push(self.history.push_gap(here.now, (self.circumstances.unique)()));
+        }
+        let shipment = self.history.origins.stamp(here);
+        change.body = Some(entry::with_stamp(shipment.newest, body));
+        self.stamps.insert(self.history.last + 1, shipment.encode_to_vec());
     }
 
     fn admit(&self, key: Option<ValueKey>, body: &Bytes) -> Result<(), Verdict> {
@@ -189,8 +229,16 @@ impl Writer<'_> {
     }
 }
 
-/// Begins a new epoch without messages. The idempotency keys stay, because their publishes may still be repeated. Returns the
-/// change for the standby.
+/// Returns the change for the standby.
+pub(super) fn add_gap(topic: &Topic, history: &mut History, now: u32, key: u64) -> Option<Part> {
+    let from = history.last;
+    let gap = (history.values.is_none() && !history.has_gap_after_end())
+        .then(|| history.push_gap(now, key))?;
+    Some(history.part(topic, from, vec![gap]))
+}
+
+/// Nodes of release 0.6 know no gap entries, so this begins a new epoch without messages instead. The idempotency keys stay,
+/// because their publishes may still be repeated.
 pub(super) fn renew(topic: &Topic, history: &mut History, epoch: u64) -> Option<Part> {
     // Values do not cross cells.
     if history.values.is_some() {
@@ -226,10 +274,21 @@ fn read(history: &History, call: &Call, reply: &mut Reply) {
         reply.next_key = next_key;
         return;
     }
+    if call.avoids_gaps && history.has_gap_after_end() && kept_from(last).is_none() {
+        reply.last -= 1;
+    }
     let first = history.first();
     reply.from = match call.epoch {
+        None if call.avoids_gaps => {
+            reply.last.saturating_sub(call.offset).max(first).max(history.last_gap())
+        }
         None => last.saturating_sub(call.offset).max(first),
         Some(_) => kept_from(first).unwrap_or(first),
     };
-    reply.bodies = history.bodies(reply.from, bytes).take(count).collect();
+    // A page ends before a gap. The next begins after it, as if messages had expired.
+    while reply.from < reply.last && history.is_gap(reply.from + 1) {
+        reply.from += 1;
+    }
+    let bodies = history.bodies(reply.from, bytes).take(count);
+    reply.bodies = bodies.take_while(|body| *body != entry::GAP).collect();
 }

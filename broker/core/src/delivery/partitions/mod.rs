@@ -15,7 +15,10 @@
 mod budgets;
 mod calls;
 mod empty;
+mod exchange;
 pub(crate) mod histories;
+mod origins;
+mod overtakers;
 mod partition;
 mod primary;
 mod reconcile;
@@ -40,6 +43,7 @@ use crate::delivery::partitions::empty::{EmptyHistories, Review};
 use crate::delivery::partitions::histories::{HistorySize, Scan};
 use crate::delivery::partitions::partition::{Partition, Role};
 use crate::delivery::peers::Peers;
+use crate::delivery::peers::rpc::Verdict;
 use crate::delivery::publish::Publisher;
 use crate::delivery::settings::Settings;
 
@@ -95,6 +99,11 @@ impl<H: Host> Partitions<H> {
     pub(crate) fn review(self: &Arc<Self>) {
         self.history.candidates.forget_ended_runs();
         self.reconcile_all(REBALANCED_MAX);
+        let now = self.seconds();
+        for partition in &self.partitions {
+            let late = partition.lock().overtakers.take_late(now);
+            late.into_iter().for_each(|call| (call.then)(Verdict::Early.into()));
+        }
         self.budgets.set_shares(&self.host.history_shares());
         if !self.is_reviewing.swap(true, Ordering::AcqRel) {
             let review = self.empty.lock().begin_review(&self.budgets);
@@ -164,7 +173,11 @@ impl<H: Host> Partitions<H> {
 
     /// The number of calls that wait.
     pub(crate) fn waiting(&self) -> usize {
-        self.partitions.iter().map(|partition| partition.lock().held.len()).sum()
+        self.partitions
+            .iter()
+            .map(Mutex::lock)
+            .map(|own| own.held.len() + own.overtakers.len())
+            .sum()
     }
 
     fn used_partitions(&self) -> Vec<PartitionId> {

@@ -10,7 +10,9 @@ use posthorn_types::message::topic::Topic;
 
 use crate::delivery::host::BoxThen;
 use crate::delivery::partitions::histories::Store;
-use crate::delivery::peers::rpc::{Part, Record, Verdict};
+use crate::delivery::partitions::origins::Sequence;
+use crate::delivery::partitions::overtakers::Overtakers;
+use crate::delivery::peers::rpc::{Part, Record, SequenceState, Verdict};
 
 /// About this much is sent at once to a new standby.
 const COPIED_BYTES: usize = 64 * 1024;
@@ -24,6 +26,10 @@ pub(super) struct Partition {
     /// The number of the last record in this term.
     pub(super) number: u64,
     pub(super) store: Store,
+    pub(super) sequence: Sequence,
+    pub(super) overtakers: Overtakers,
+    /// The last term that this node has seen without a primary and a standby, and since when.
+    pub(super) vacancy: Option<(u64, u32)>,
     /// The standby, and the run that is to become it.
     pub(super) links: Vec<Link>,
     /// Calls that wait until the standby has a record. They get false if this node is no longer the primary.
@@ -76,6 +82,7 @@ impl Partition {
     pub(super) fn clear(&mut self) {
         self.abandoned.extend(self.held.drain(..).map(|(_, then)| then));
         self.store.clear();
+        self.sequence = Sequence::default();
         self.links.clear();
         self.is_swapping = false;
         (self.role, self.number) = (Role::None, 0);
@@ -110,7 +117,7 @@ impl Partition {
     }
 
     /// Makes the records for a change of a history. Without a change, they only confirm the term.
-    pub(super) fn record(&mut self, topic: &Topic, part: Option<&Part>) -> Records {
+    pub(super) fn record(&mut self, now: u32, topic: &Topic, part: Option<&Part>) -> Records {
         self.number += 1;
         let (term, number) = (self.term, self.number);
         let is_append = part.is_none_or(|part| !part.deletes && part.epoch != 0);
@@ -124,7 +131,12 @@ impl Partition {
                 let is_sent = at.as_ref() > Some(topic) || is_current && !is_append;
                 part.filter(|_| is_sent)?;
             }
-            Some(link.record(term, number, part.into_iter().cloned().collect()))
+            Some(link.record(
+                term,
+                number,
+                self.sequence.state(now),
+                part.into_iter().cloned().collect(),
+            ))
         });
         records.collect()
     }
@@ -143,7 +155,11 @@ impl Partition {
             while let Some((topic, history)) = next {
                 let part = history.copy(now, topic, offset, &mut room);
                 offset = part.end();
-                parts.push(Part { unused_s: now.saturating_sub(history.used_at), ..part });
+                parts.push(Part {
+                    unused_s: now.saturating_sub(history.used_at),
+                    age_s: now.saturating_sub(history.created_at),
+                    ..part
+                });
                 if offset == history.last {
                     (next, offset) = (self.store.first_from(Bound::Excluded(topic)), 0);
                 }
@@ -154,7 +170,7 @@ impl Partition {
             link.cursor = next.map(|(topic, _)| Cursor { topic: Some(topic.clone()), offset });
             self.number += 1;
             link.copied = self.number;
-            records.push(link.record(self.term, self.number, parts));
+            records.push(link.record(self.term, self.number, self.sequence.state(now), parts));
         }
         records
     }
@@ -174,6 +190,7 @@ impl Partition {
             None | Some(_) => return Verdict::Refused,
         }
         ((self.term, self.number), self.role, self.heard_at) = (theirs, Role::Copy, now);
+        self.sequence = Sequence::of(now, record.sequence.unwrap_or_default());
         record.parts.iter().for_each(|part| self.store.apply(now, part));
         Verdict::Done
     }
@@ -216,10 +233,23 @@ impl Link {
         self.is_whole() && self.sent == Some(self.confirmed)
     }
 
-    fn record(&mut self, term: u64, number: u64, parts: Vec<Part>) -> (NodeRun, Record) {
+    fn record(
+        &mut self,
+        term: u64,
+        number: u64,
+        sequence: Option<SequenceState>,
+        parts: Vec<Part>,
+    ) -> (NodeRun, Record) {
         (
             self.run,
-            Record { partition: 0, term, number, previous: self.sent.replace(number), parts },
+            Record {
+                partition: 0,
+                term,
+                number,
+                previous: self.sent.replace(number),
+                parts,
+                sequence,
+            },
         )
     }
 }

@@ -6,23 +6,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use posthorn_cluster::assignments::{PartitionId, partition_of};
-use posthorn_types::ids::NodeRun;
+use posthorn_types::ids::{CellId, NodeRun};
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::history::{Position, Retention};
 use posthorn_types::message::outcome::Reached;
 use posthorn_types::message::topic::Topic;
 
+use crate::delivery::cells::Protocol;
+use crate::delivery::cells::links::CellEvent;
 use crate::delivery::history::{entry, renewals};
 use crate::delivery::host::{BoxThen, Host, Then};
-use crate::delivery::partitions::Partitions;
 use crate::delivery::partitions::budgets::Budget;
-use crate::delivery::partitions::calls::{self, Circumstances, Origin, Pressure, renew};
+use crate::delivery::partitions::calls::{self, Circumstances, Origin, Pressure, add_gap, renew};
 use crate::delivery::partitions::empty::Review;
 use crate::delivery::partitions::histories::{History, Scan, Store};
+use crate::delivery::partitions::origins::{Here, Origins};
+use crate::delivery::partitions::overtakers::Overtaker;
 use crate::delivery::partitions::partition::{Partition, Role};
 use crate::delivery::partitions::reconcile::Cause;
+use crate::delivery::partitions::{Partitions, exchange};
 use crate::delivery::peers::request::Total;
-use crate::delivery::peers::rpc::{Appended, Call, Name, Renewal, Reply, Verdict};
+use crate::delivery::peers::rpc::{Appended, Call, EntryId, Name, Renewal, Reply, Verdict};
 use crate::delivery::settings::fan_out_time;
 use crate::delivery::tally::Tally;
 
@@ -36,6 +40,8 @@ const BROADCAST_TIMEOUT: Duration = Duration::from_secs(2);
 const OBSOLETE_MAX_S: u32 = 600;
 /// How often to look whether a history has members. The last one may leave that much later than it was seen.
 const LOOK_INTERVAL_S: u32 = 10;
+/// A standby copies entries to a cell that it has reached for this long. Its primary may have no link.
+const STANDBY_DELAY: Duration = Duration::from_secs(10);
 
 impl<H: Host> Partitions<H> {
     pub(crate) fn on_call(self: &Arc<Self>, run: NodeRun, call: Call, then: BoxThen<Reply>) {
@@ -51,18 +57,26 @@ impl<H: Host> Partitions<H> {
         let Ok(id) = PartitionId::try_from(renewal.partition) else {
             return then(Verdict::Refused.into());
         };
+        let now = self.seconds();
+        let has_gap_entries = self.history.cells.is_upgraded();
         let refused = self.with_partition(id, |partition| {
             if !self.accepts(run, id, partition, Cause::Call(None)) {
                 return Some(then);
             }
             let topics = topics_of(renewal, &partition.store);
             for topic in &topics {
-                let epoch = self.history.unique(run);
-                let part = partition.store.with(topic, |history| renew(topic, history, epoch));
-                self.send_records(id, partition.record(topic, part.as_ref()));
+                let unique = self.history.unique(run);
+                let part = partition.store.with(topic, |history| {
+                    if has_gap_entries {
+                        add_gap(topic, history, now, unique)
+                    } else {
+                        renew(topic, history, unique)
+                    }
+                });
+                self.send_records(id, partition.record(now, topic, part.as_ref()));
             }
             // A former primary must not claim that the other histories do not exist.
-            self.send_records(id, partition.record(&Topic::from(&Name::default()), None));
+            self.send_records(id, partition.record(now, &Topic::from(&Name::default()), None));
             let renewed = topics.iter().map(Name::from).collect();
             let on_copied = move |is_copied| match is_copied {
                 true => then(Reply { renewed, ..Verdict::Done.into() }),
@@ -93,34 +107,22 @@ impl<H: Host> Partitions<H> {
             && self.host.lease_status().held() == partition.run
     }
 
-    fn perform(
-        self: &Arc<Self>,
-        run: NodeRun,
-        mut call: Call,
-        origin: Origin,
-        then: BoxThen<Reply>,
-    ) {
-        let (topic, now) = (Topic::from(&call.topic), self.seconds());
+    fn perform(self: &Arc<Self>, run: NodeRun, call: Call, origin: Origin, then: BoxThen<Reply>) {
+        let topic = Topic::from(&call.topic);
         let id = partition_of(topic.id());
         let refused = self.with_partition(id, |partition| {
             if !self.accepts(run, id, partition, Cause::Call(call.silent_term)) {
                 return Some((then, Verdict::Refused));
             }
-            // While the settings of nodes differ, they must not replace each other's history.
-            let wants_values = call.retention.keeps_values();
-            if partition.store.get(&topic).is_some_and(|own| own.values.is_some() != wants_values)
-                && self.value_retention(&topic).is_some() != wants_values
-            {
-                return Some((then, Verdict::Refused));
-            }
-            let pressure = self.budgets.of(&topic.api, Budget::pressure);
-            let is_full = pressure >= Pressure::Full;
-            let is_read = call.entries.is_empty();
-            if (is_full || is_read)
-                && !partition.store.has(&topic)
-                && (is_full || !self.empty.lock().admit(&topic, &self.budgets))
-            {
-                return Some((then, Verdict::Full));
+            let pressure = match self.admit(&partition.store, &topic, &call) {
+                Ok(pressure) => pressure,
+                Err(verdict) => return Some((then, verdict)),
+            };
+            let now = self.seconds();
+            if let Some(early) = self.early_entry(&partition.store, &topic, &call) {
+                let overtaker = Overtaker { since: now, call, then };
+                let rejected = partition.overtakers.hold(&topic, early, overtaker);
+                return rejected.map(|call| (call.then, Verdict::Early));
             }
             let circumstances = Circumstances {
                 now,
@@ -129,21 +131,133 @@ impl<H: Host> Partitions<H> {
                 is_copying: partition.links.iter().any(|link| !link.is_whole()),
                 unique: &|| self.history.unique(run),
             };
-            let (reply, part) = partition
-                .store
-                .with(&topic, |history| calls::perform(&topic, history, &mut call, &circumstances));
-            self.send_records(id, partition.record(&topic, part.as_ref()));
-            let this = self.clone();
-            let on_copied = move |is_copied| match is_copied {
-                true => this.deliver_appended(&topic, call, reply, then),
-                false => then(Verdict::Unknown.into()),
-            };
-            partition.held.push_back((partition.number, Box::new(on_copied)));
+            let is_of_other_cell = call.exchange.is_some();
+            self.apply(partition, topic.clone(), call, &circumstances, then);
+            while is_of_other_cell
+                && let Some(next) = partition.overtakers.take_ready(&topic, |call| {
+                    self.early_entry(&partition.store, &topic, call).is_none()
+                })
+            {
+                self.apply(partition, topic.clone(), next.call, &circumstances, next.then);
+            }
             None
         });
         if let Some((then, verdict)) = refused {
             then(verdict.into());
         }
+    }
+
+    fn admit(&self, store: &Store, topic: &Topic, call: &Call) -> Result<Pressure, Verdict> {
+        // While the settings of nodes differ, they must not replace each other's history.
+        let wants_values = call.retention.keeps_values();
+        if store.get(topic).is_some_and(|own| own.values.is_some() != wants_values)
+            && self.value_retention(topic).is_some() != wants_values
+        {
+            return Err(Verdict::Refused);
+        }
+        let pressure = self.budgets.of(&topic.api, Budget::pressure);
+        let is_full = pressure >= Pressure::Full;
+        let is_read = call.entries.is_empty();
+        if let Some(step) = &call.exchange {
+            if wants_values || !exchange::is_valid(self.cell(), step, &call.entries) {
+                return Err(Verdict::Refused);
+            }
+            if step.holdings.is_some() {
+                return Ok(pressure);
+            }
+            if is_full && !is_read {
+                return Err(Verdict::Full);
+            }
+        }
+        if (is_full || is_read)
+            && !store.has(topic)
+            && (is_full || !self.empty.lock().admit(topic, &self.budgets))
+        {
+            return Err(Verdict::Full);
+        }
+        Ok(pressure)
+    }
+
+    /// The forwarded entry of a call, if it must wait for earlier ones.
+    fn early_entry(&self, store: &Store, topic: &Topic, call: &Call) -> Option<EntryId> {
+        let shipment = call.exchange.as_ref()?.shipment.as_ref()?;
+        let none = Origins::default();
+        let origins = store.get(topic).map_or(&none, |history| &history.origins);
+        let is_early = shipment.extent.is_none() && origins.is_early(self.cell(), shipment);
+        is_early.then_some(shipment.newest.id)
+    }
+
+    fn apply(
+        self: &Arc<Self>,
+        partition: &mut Partition,
+        topic: Topic,
+        mut call: Call,
+        circumstances: &Circumstances<'_>,
+        then: BoxThen<Reply>,
+    ) {
+        if call.exchange.is_some() || call.entries.iter().any(|entry| entry.wants_stamp) {
+            partition.sequence.begin(circumstances.unique);
+        }
+        let now = circumstances.now;
+        let mut here = Here { cell: self.cell(), now, sequence: &mut partition.sequence };
+        let is_question = call.exchange.as_ref().is_some_and(|step| step.holdings.is_some());
+        let mut perform = |history: &mut History| {
+            calls::perform(&topic, history, &mut call, circumstances, &mut here)
+        };
+        // The question of another cell creates no history.
+        let (reply, part) = if is_question && !partition.store.has(&topic) {
+            (perform(&mut History::default()).0, None)
+        } else {
+            partition.store.with(&topic, perform)
+        };
+        if let Some(shipment) = call.exchange.as_ref().and_then(|step| step.shipment.as_ref())
+            && let Some(cell) = CellId::new(shipment.newest.id.cell)
+            && part.as_ref().is_some_and(|part| part.entries.iter().any(entry::is_gap))
+        {
+            self.history.cells.report(cell, &topic.api, CellEvent::Gap);
+        }
+        self.send_records(partition_of(topic.id()), partition.record(now, &topic, part.as_ref()));
+        let this = self.clone();
+        let on_copied = move |is_copied| match is_copied {
+            true => this.deliver_appended(&topic, call, reply, then),
+            false => then(Verdict::Unknown.into()),
+        };
+        partition.held.push_back((partition.number, Box::new(on_copied)));
+    }
+
+    fn cell(&self) -> u32 {
+        self.history.cells.own().number()
+    }
+
+    /// Copies the entries that other cells have not confirmed. Returns whether there are any.
+    fn replicate(
+        &self,
+        topic: &Topic,
+        origins: &mut Origins,
+        linked: &[CellId],
+        role: Role,
+    ) -> bool {
+        let cells = &self.history.cells;
+        let delay = if role == Role::Primary { Duration::ZERO } else { STANDBY_DELAY };
+        let mut owes = false;
+        for &cell in linked {
+            if !origins.owes(self.cell(), cell.number()) {
+                continue;
+            }
+            owes = true;
+            let is_stalled = origins.is_stalled(cell.number());
+            let Some(present_for) = cells.present_for(cell, &topic.api) else { continue };
+            match cells.protocol(cell, &topic.api) {
+                Protocol::Reports => {
+                    origins.confirm(cell.number(), origins.get(self.cell()).newest.number);
+                }
+                Protocol::Replication if is_stalled && present_for >= delay => {
+                    self.history.catch_up.push_in_background(cell, topic.clone());
+                }
+                Protocol::Replication | Protocol::Unknown => (),
+            }
+        }
+        owes
     }
 
     /// `None` unless this node's settings keep values for the topic.
@@ -234,11 +348,13 @@ impl<H: Host> Partitions<H> {
     /// Drops what is too old. Makes members look into the history if they may have missed its last message.
     pub(super) fn expire(self: &Arc<Self>, id: PartitionId, scan: &mut Scan, review: &mut Review) {
         let (now, mut in_doubt, mut aged) = (self.seconds(), Vec::new(), Vec::new());
+        let linked = self.history.cells.linked();
         self.with_partition(id, |partition| {
             let (is_primary, mut unused) =
                 (partition.role == Role::Primary && !partition.is_swapping, Vec::new());
             partition.store.scan(scan, |topic, history| {
                 history.expire(now);
+                let owes = self.replicate(topic, &mut history.origins, &linked, partition.role);
                 if is_primary && std::mem::take(&mut history.is_in_doubt) {
                     in_doubt.push(topic.clone());
                 }
@@ -266,6 +382,9 @@ impl<H: Host> Partitions<H> {
                     if !self.interest.runs_with(topic.id()).is_empty() {
                         history.used_at = now;
                     } else if is_due {
+                        if owes {
+                            partition.sequence.on_loss(now);
+                        }
                         return unused.push(topic.clone());
                     }
                 }
@@ -276,7 +395,7 @@ impl<H: Host> Partitions<H> {
             for topic in unused {
                 partition.store.remove(&topic);
                 let removal = History::default().part(&topic, 0, Vec::new());
-                self.send_records(id, partition.record(&topic, Some(&removal)));
+                self.send_records(id, partition.record(now, &topic, Some(&removal)));
             }
         });
         aged.into_iter().for_each(|topic| self.clone().expire_values(topic));

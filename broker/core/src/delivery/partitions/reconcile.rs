@@ -80,6 +80,9 @@ impl<H: Host> Partitions<H> {
             (partition.role, partition.term, partition.number) = (Role::Primary, term, 0);
             partition.links.extend(standby.map(Link::to_former_primary));
         }
+        let is_vacant = term > 0 && primary.or(standby).is_none();
+        let vacancy = partition.vacancy.filter(|(known, _)| *known == term);
+        partition.vacancy = is_vacant.then(|| vacancy.unwrap_or_else(|| (term, self.seconds())));
         let is_silent = |primary| self.peers.is_unfit(primary) || cause == Cause::Call(Some(term));
         let step = match primary {
             _ if !lease.is_held || self.host.is_behind(self.peers.node()) => None,
@@ -91,6 +94,7 @@ impl<H: Host> Partitions<H> {
             }
             None if standby.is_none() && matches!(cause, Cause::Call(_)) => {
                 partition.clear();
+                partition.vacancy.inspect(|(_, since)| partition.sequence.on_loss(*since));
                 Some(Step::Claim)
             }
             _ if partition.role == Role::Copy

@@ -22,6 +22,14 @@ impl From<Verdict> for Reply {
     }
 }
 
+/// From the entry's offset, or the reason for its rejection.
+impl From<Result<u64, Verdict>> for Appended {
+    fn from(outcome: Result<u64, Verdict>) -> Appended {
+        let verdict = outcome.err().unwrap_or(Verdict::Done).into();
+        Appended { verdict, offset: outcome.unwrap_or(0), ..Appended::default() }
+    }
+}
+
 impl From<&Topic> for Name {
     fn from(Topic { api, stage, audience }: &Topic) -> Name {
         let (group, user) = match audience {
@@ -99,11 +107,16 @@ mod tests {
             entries,
             has_ended: true,
             deletes: true,
-            horizon: 0,
-            unused_s: 0,
+            ..Part::default()
         };
-        let record =
-            Record { partition: 8, term: 9, number: 10, previous: Some(0), parts: vec![part] };
+        let record = Record {
+            partition: 8,
+            term: 9,
+            number: 10,
+            previous: Some(0),
+            parts: vec![part],
+            sequence: None,
+        };
         let envelope = Envelope { from: 1, rpc: Some(Rpc::Record(record)) };
         assert_eq!(
             envelope.encode_to_vec().escape_ascii().to_string(),

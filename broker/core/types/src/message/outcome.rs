@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::connection_info::ConnectionInfo;
@@ -174,6 +175,10 @@ pub struct OtherCells {
     /// Those that it has skipped.
     pub absent: u32,
     pub kept: Vec<KeptInCell>,
+    /// An encoded message for the replication of histories, such as a stamp.
+    pub replication: Bytes,
+    /// The forwarded message was not stored, because earlier ones are missing.
+    pub is_early: bool,
 }
 
 /// The place of a published message in the history of another cell.
@@ -201,6 +206,19 @@ impl DeliverError {
 impl Reached {
     pub fn unknown_node() -> Reached {
         Reached { nodes_unknown: 1, ..Reached::default() }
+    }
+
+    pub fn of_replication(replication: Bytes) -> Reached {
+        let other_cells = OtherCells { replication, ..OtherCells::default() };
+        Reached { other_cells: Some(Box::new(other_cells)), ..Reached::default() }
+    }
+
+    pub fn replication(&self) -> Bytes {
+        self.other_cells.as_ref().map(|cells| cells.replication.clone()).unwrap_or_default()
+    }
+
+    pub fn is_early(&self) -> bool {
+        self.other_cells.as_ref().is_some_and(|cells| cells.is_early)
     }
 
     pub fn add(&mut self, other: Reached) {

@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::connection::message::{Message, MessageKind};
 use crate::connection::outbox::Progress;
 use crate::connection::recent::{Fingerprint, IdempotencyKey};
@@ -29,6 +31,16 @@ pub struct Post {
     pub is_awaited: bool,
     /// The span of the sender. Boxed, because most messages have none.
     pub trace: Option<Box<TraceContext>>,
+    /// For publishes to a history that spans cells.
+    pub stamping: Option<Box<Stamping>>,
+}
+
+/// A stamp gives a message its place among those of the cell that has accepted it.
+#[derive(Debug, Clone)]
+pub enum Stamping {
+    /// This cell accepts it.
+    Wanted,
+    Given(Bytes),
 }
 
 #[derive(Debug, Clone)]
@@ -95,6 +107,7 @@ impl From<Body> for Post {
             is_last: false,
             is_awaited: false,
             trace: None,
+            stamping: None,
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use posthorn_proto::cluster::v1 as wire;
-use posthorn_runtime::telemetry::TraceSpan;
 use posthorn_types::message::command::{AudienceRequest, ConnectionRequest};
 use prost::Message as _;
 
@@ -10,8 +9,9 @@ use super::{Malformed, PeerRequest, decode_for_owner, encode_audience_request};
 use crate::delivery::trace;
 
 /// Protocol buffers may be concatenated.
-pub(crate) fn encode_for_audience(request: &AudienceRequest, span: &TraceSpan) -> Bytes {
-    let head = wire::OwnerRequest { trace: trace::encode(span), ..Default::default() };
+pub(crate) fn encode_for_audience(request: &AudienceRequest) -> Bytes {
+    let context = request.command.post().and_then(|post| post.trace.as_deref().copied());
+    let head = wire::OwnerRequest { trace: trace::encode_context(context), ..Default::default() };
     [&head.encode_to_vec()[..], &encode_audience_request(request)].concat().into()
 }
 

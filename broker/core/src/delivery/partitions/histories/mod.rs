@@ -14,8 +14,10 @@ use posthorn_types::connection::recent::AGE_MAX;
 use posthorn_types::message::history::Retention;
 use posthorn_types::message::topic::{Audience, Topic};
 
+use crate::delivery::history::entry;
+use crate::delivery::partitions::origins::Origins;
 use crate::delivery::partitions::values::Values;
-use crate::delivery::peers::rpc::{Entry, Part};
+use crate::delivery::peers::rpc::{Entry, Part, Stamp};
 
 /// The memory of an empty history, without its name.
 const HISTORY_BYTES: usize = 400;
@@ -48,9 +50,12 @@ pub(super) struct History {
     pub(super) retention: Retention,
     /// The offset of the newest message.
     pub(super) last: u64,
+    /// The offsets of the two newest gap entries, or 0. Only the second can follow the end.
+    last_gaps: [u64; 2],
     pub(super) has_ended: bool,
     /// Members may have missed a message without knowing.
     pub(super) is_in_doubt: bool,
+    pub(super) created_at: u32,
     /// When it last had a call, or was seen with members.
     pub(super) used_at: u32,
     /// When this node last looked for members.
@@ -64,6 +69,7 @@ pub(super) struct History {
     /// The low bits of offsets. Keys are their own hashes.
     by_key: HashTable<u32>,
     pub(super) values: Option<Box<Values>>,
+    pub(super) origins: Origins,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -188,7 +194,9 @@ impl Store {
         self.with(&topic, |history| {
             if (history.epoch, history.last) != (part.epoch, part.from) {
                 *history = History { last: part.from, ..History::new(part.epoch, part.retention) };
+                history.created_at = now.saturating_sub(part.age_s);
             }
+            history.origins.0.clone_from(&part.origins);
             history.retention = part.retention;
             history.used_at = now.saturating_sub(part.unused_s);
             if part.deletes {
@@ -247,6 +255,42 @@ impl History {
         Some(self.last - u64::from((self.last as u32).wrapping_sub(*found)))
     }
 
+    /// Whether this may be a repetition of the message at an offset.
+    pub(super) fn may_have(&self, offset: u64, body: &Bytes) -> bool {
+        self.body(offset).is_none_or(|kept| entry::is_same_message(&kept, body))
+    }
+
+    /// The key of a message that is kept.
+    pub(super) fn key(&self, offset: u64) -> u64 {
+        key_of(&self.slots, self.last, offset as u32)
+    }
+
+    pub(super) fn stamp(&self, offset: u64) -> Option<Stamp> {
+        let head = self.ring.range(self.byte_range(offset)?).take(entry::STAMP_BYTES_MAX);
+        entry::stamp_of(&Vec::from_iter(head.copied()))
+    }
+
+    pub(super) fn is_gap(&self, offset: u64) -> bool {
+        self.byte_range(offset).is_some_and(|range| self.ring.range(range).eq(entry::GAP))
+    }
+
+    pub(super) fn has_gap_after_end(&self) -> bool {
+        self.has_ended && self.is_gap(self.last)
+    }
+
+    /// The offset of the newest gap entry that does not follow the end, or 0.
+    pub(super) fn last_gap(&self) -> u64 {
+        self.last_gaps[usize::from(!self.has_gap_after_end())]
+    }
+
+    /// Readers get it as a reset. Returns it for the standby.
+    pub(super) fn push_gap(&mut self, at: u32, key: u64) -> Entry {
+        let gap = Entry { key, body: Some(Bytes::from_static(entry::GAP)), ..Entry::default() };
+        self.push(at, &gap);
+        self.is_in_doubt = true;
+        gap
+    }
+
     /// The newest message is kept even if it is larger than the limit. Without a body, all earlier ones are gone, too.
     pub(super) fn push(&mut self, at: u32, entry: &Entry) {
         if let Some(values) = &mut self.values {
@@ -274,6 +318,9 @@ impl History {
             end: self.dropped.wrapping_add(self.ring.len() as u32),
         });
         self.last += 1;
+        if body == Some(entry::GAP) {
+            self.last_gaps = [self.last_gaps[1], self.last];
+        }
         let (slots, last) = (&self.slots, self.last);
         self.by_key.insert_unique(key, last as u32, |low| key_of(slots, last, *low));
     }
@@ -376,6 +423,8 @@ impl History {
             deletes: false,
             horizon,
             unused_s: 0,
+            origins: self.origins.0.clone(),
+            age_s: 0,
         }
     }
 
@@ -398,6 +447,7 @@ impl History {
                 offset: None,
                 version: values.and_then(|all| all.at(offset)).map_or(0, |value| value.version),
                 writer: values.and_then(|all| all.writers.at(offset)),
+                ..Entry::default()
             });
             if *room == 0 {
                 break;
@@ -426,7 +476,11 @@ impl History {
     fn bytes(&self) -> u64 {
         let slots = self.slots.capacity() * size_of::<Slot>();
         let writers = self.values.as_ref().map_or(0, |values| values.writers.memory());
-        (self.ring.capacity() + slots + self.by_key.allocation_size() + writers) as u64
+        (self.ring.capacity()
+            + slots
+            + self.by_key.allocation_size()
+            + writers
+            + self.origins.memory()) as u64
     }
 
     fn memory(&self) -> Memory {
@@ -474,7 +528,7 @@ fn copy_values(now: u32, values: &Values, mut offsets: Range<u64>, room: &mut us
             age_s: age_s.unwrap_or(0),
             offset: Some(offsets.start),
             version: value.map_or(0, |value| value.version),
-            writer: None,
+            ..Entry::default()
         });
     }
     entries
@@ -498,103 +552,4 @@ pub(super) fn overhead(Topic { api, stage, audience }: &Topic) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use posthorn_cluster::placement::mix;
-    use proptest::prelude::*;
-    use prost::Message as _;
-
-    use super::*;
-    use crate::delivery::peers::rpc::{Stored, WriterVersion};
-
-    impl Store {
-        /// The tests have one API, and charge no budget.
-        fn memory(&self) -> Memory {
-            self.growths[0].memory
-        }
-    }
-
-    fn next_entry(history: &History, body: Vec<u8>) -> Entry {
-        Entry { key: mix(history.last + 1), body: Some(body.into()), ..Entry::default() }
-    }
-
-    proptest! {
-        #[test]
-        fn a_history_and_its_copy_keep_the_newest_messages_and_keys(
-            messages in prop::collection::vec((0..40_usize, 0..30_u32), 1..80),
-            messages_max in 1..20_u32,
-        ) {
-            let topic = Topic { api: "a".into(), stage: "s".into(), audience: Audience::Everyone };
-            let retention = Retention { age_max_s: 60, messages_max, bytes_max: 100, keys_max: 0 };
-            // The counters wrap.
-            let (first, dropped) = (u64::from(u32::MAX) - 5, u32::MAX - 50);
-            let mut history = History { epoch: 1, retention, last: first, dropped, ..History::default() };
-            let (mut now, mut all) = (0, Vec::new());
-            for (bytes, pause) in messages {
-                now += pause;
-                let body = vec![all.len() as u8; bytes];
-                history.push(now, &next_entry(&history, body.clone()));
-                history.expire(now);
-                all.push((history.last, now, body));
-            }
-            let (mut copy, mut after) = (Store::default(), 0);
-            while after < history.last {
-                let part = history.copy(now, &topic, after, &mut (HISTORY_BYTES + 70));
-                after = part.from + part.entries.len() as u64;
-                copy.apply(now, &part);
-            }
-            for history in [&history, copy.first_from(Bound::Unbounded).unwrap().1] {
-                let mut bytes = 0;
-                for (count, (offset, at, body)) in (1..).zip(all.iter().rev()) {
-                    bytes += body.len();
-                    let is_kept = count <= messages_max && bytes <= 100 && now - at <= 60;
-                    prop_assert_eq!(history.body(*offset), is_kept.then(|| Bytes::from(body.clone())));
-                    prop_assert_eq!(history.find(mix(*offset)), (now - at <= 120).then_some(*offset));
-                }
-            }
-            copy.remove(&topic);
-            prop_assert_eq!(copy.memory().all, 0);
-        }
-
-        #[test]
-        fn values_are_copied_whole_while_they_change(
-            changes in prop::collection::vec((0..12_u8, any::<bool>(), 0..60_u32, 0..4_u8), 1..80),
-        ) {
-            let topic = Topic { api: "a".into(), stage: "s".into(), audience: Audience::Everyone };
-            let mut history = History::new(1, Retention { keys_max: 99, ..Retention::default() });
-            let (mut copy, mut after, mut now) = (Store::default(), 0, 0);
-            let mut copy_more = |history: &History, now| {
-                let part = history.copy(now, &topic, after, &mut (HISTORY_BYTES + 30));
-                after = part.end();
-                copy.apply(now, &part);
-                after < history.last
-            };
-            for (key, removes, pause, turn) in changes {
-                let (key, payload) = (Some(key.to_string()), history.last.to_string().into());
-                let body = Stored { key, removes, payload, ..Stored::default() }.encode_to_vec();
-                let number = history.last + 1;
-                let writer = (pause % 3 > 0).then_some(WriterVersion { id: number % 7, number });
-                history.push(now, &Entry { version: number, writer, ..next_entry(&history, body) });
-                now += pause;
-                history.expire(now);
-                if turn == 0 {
-                    copy_more(&history, now);
-                }
-            }
-            while copy_more(&history, now) {}
-            copy.with(&topic, |copied| copied.expire(now));
-            let all = |own: &History| -> Vec<_> {
-                let values = own.values.as_ref().unwrap();
-                let kept = |offset| {
-                    let version = values.at(offset).map(|value| value.version);
-                    (own.body(offset), own.find(mix(offset)), version, values.writers.at(offset))
-                };
-                (1..=own.last).map(kept).collect()
-            };
-            prop_assert_eq!(all(copy.get(&topic).unwrap()), all(&history));
-            history.expire(now + 121);
-            prop_assert_eq!(history.bytes(), 0);
-            copy.remove(&topic);
-            prop_assert_eq!((copy.memory().all, copy.memory().values), (0, 0));
-        }
-    }
-}
+mod tests;

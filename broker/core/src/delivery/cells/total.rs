@@ -1,12 +1,11 @@
 //! Combines the results of all cells into that of one call.
 
-use posthorn_cluster::update_batcher::ChangeNumber;
-use posthorn_types::ids::{CellId, NodeRun};
+use posthorn_types::ids::CellId;
 use posthorn_types::message::command::{Change, Command};
 use posthorn_types::message::history::HistoryError;
 use posthorn_types::message::outcome::{CellFault, DeliverError, Reached, Unavailable};
 
-pub(super) const ENDED: DeliverError = DeliverError::History(HistoryError::Ended);
+pub(crate) const ENDED: DeliverError = DeliverError::History(HistoryError::Ended);
 
 /// The cells without which a call fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,22 +19,15 @@ pub enum Need {
 }
 
 /// The result of one other cell.
-pub(super) type Part = Result<Reached, Missing>;
+pub type Part = Result<Reached, Missing>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Missing {
-    /// The cell was absent, so the call was not sent. For a history, the gap is already known.
-    Skipped(Option<Marked>),
+pub enum Missing {
+    /// The cell was absent, so the call was not sent.
+    Skipped,
     /// The cell has become absent since the call was sent.
     GivenUp,
     Failed(DeliverError),
-}
-
-/// The change of the directory after which a gap is certain to be reported.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Marked {
-    pub(super) run: NodeRun,
-    pub(super) change: ChangeNumber,
 }
 
 impl Need {
@@ -55,7 +47,7 @@ impl Need {
         }
     }
 
-    pub(super) fn total(
+    pub(crate) fn total(
         self,
         own: Result<Reached, DeliverError>,
         parts: Vec<(CellId, Part)>,
@@ -68,6 +60,13 @@ impl Need {
             return Err(error_of_end(&parts));
         }
         let mut total = own.map_err(|error| error_of_own(error, &parts))?;
+        let absent =
+            parts.iter().find(|(_, part)| matches!(part, Err(Missing::Skipped | Missing::GivenUp)));
+        if self == Need::All
+            && let Some((cell, _)) = absent
+        {
+            return Err(DeliverError::of_cell(*cell, CellFault::Absent));
+        }
         for (cell, part) in parts {
             match part {
                 Ok(reached) => total.add_cell(cell, reached),
@@ -79,10 +78,7 @@ impl Need {
                 }
                 Err(Missing::Failed(_)) if self == Need::None => total.nodes_unknown += 1,
                 Err(Missing::Failed(_)) => return Err(DeliverError::Unknown),
-                Err(Missing::Skipped(_) | Missing::GivenUp) if self == Need::All => {
-                    return Err(DeliverError::of_cell(cell, CellFault::Absent));
-                }
-                Err(Missing::Skipped(_) | Missing::GivenUp) => total.other_cells_mut().absent += 1,
+                Err(Missing::Skipped | Missing::GivenUp) => total.other_cells_mut().absent += 1,
             }
         }
         Ok(total)
@@ -90,13 +86,13 @@ impl Need {
 }
 
 /// No repetition can succeed, so the caller must see the cause.
-pub(super) fn is_misconfigured(error: DeliverError) -> bool {
+fn is_misconfigured(error: DeliverError) -> bool {
     let DeliverError::Unavailable(Unavailable::Cell(_, fault)) = error else { return false };
     matches!(fault, CellFault::NotPermitted | CellFault::Incompatible | CellFault::TooLarge)
 }
 
 /// The cell works, and would answer the same again.
-pub(super) fn is_lasting(error: DeliverError) -> bool {
+pub(crate) fn is_lasting(error: DeliverError) -> bool {
     is_misconfigured(error) || matches!(error, DeliverError::History(_) | DeliverError::KeyReused)
 }
 
@@ -105,7 +101,7 @@ fn error_of_end(parts: &[(CellId, Part)]) -> DeliverError {
     let unfinished = parts.iter().find_map(|(cell, part)| match part {
         Ok(_) | Err(Missing::Failed(ENDED)) => None,
         Err(Missing::Failed(error @ DeliverError::History(_))) => Some(*error),
-        Err(Missing::Skipped(_) | Missing::GivenUp) => {
+        Err(Missing::Skipped | Missing::GivenUp) => {
             Some(DeliverError::of_cell(*cell, CellFault::Absent))
         }
         Err(Missing::Failed(error @ DeliverError::Unavailable(Unavailable::Cell(..)))) => {
@@ -123,10 +119,11 @@ fn error_of_own(error: DeliverError, parts: &[(CellId, Part)]) -> DeliverError {
         return DeliverError::Unknown;
     }
     let had_no_effect = |(_, part): &(CellId, Part)| {
-        matches!(part, Err(Missing::Skipped(_))) || *part == Err(Missing::Failed(error))
+        matches!(part, Err(Missing::Skipped)) || *part == Err(Missing::Failed(error))
     };
-    // This error makes no such promise.
-    let admits_effect = error == DeliverError::NO_QUORUM;
+    // These errors make no such promise.
+    let admits_effect =
+        matches!(error, DeliverError::Unavailable(Unavailable::NoQuorum | Unavailable::Cell(..)));
     if is_temporary && !admits_effect && !parts.iter().all(had_no_effect) {
         return DeliverError::Unknown;
     }
@@ -150,7 +147,7 @@ mod tests {
             })
         };
         let absent = Ok((2, 0, Some(1)));
-        for missing in [Missing::Skipped(None), Missing::GivenUp] {
+        for missing in [Missing::Skipped, Missing::GivenUp] {
             let unreachable = Err(DeliverError::of_cell(cell, CellFault::Absent));
             assert_eq!(totals(missing), [unreachable, absent, absent]);
         }
@@ -163,7 +160,7 @@ mod tests {
     #[test]
     fn a_rejection_here_is_unknown_if_another_cell_may_have_accepted() {
         let parts = [
-            Err(Missing::Skipped(None)),
+            Err(Missing::Skipped),
             Err(Missing::Failed(OVERLOADED)),
             Err(Missing::GivenUp),
             Ok(Reached::default()),
@@ -182,7 +179,7 @@ mod tests {
         let cell = CellId::default();
         let repeated = |missing| Need::All.total(Err(ENDED), vec![(cell, Err(missing))]);
         let unreachable = DeliverError::of_cell(cell, CellFault::Absent);
-        assert_eq!(repeated(Missing::Skipped(None)), Err(unreachable));
+        assert_eq!(repeated(Missing::Skipped), Err(unreachable));
         assert_eq!(repeated(Missing::Failed(OVERLOADED)), Err(DeliverError::Unknown));
         assert_eq!(repeated(Missing::Failed(ENDED)), Err(ENDED));
     }

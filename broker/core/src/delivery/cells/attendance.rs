@@ -1,0 +1,89 @@
+//! Decides whether another cell is *absent*, so that callers no longer wait for it.
+//!
+//! Only a call that succeeds there counts as progress. A cell may answer pings, and yet have no quorum. Probes go on beside the
+//! calls, so a call that rightly takes long does not make its cell absent.
+
+use std::mem;
+use std::time::{Duration, Instant};
+
+/// A cell is absent after this time without progress.
+pub(super) const STALL_MAX: Duration = Duration::from_secs(5);
+pub(super) const TICK: Duration = Duration::from_millis(200);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct Attendance {
+    /// The time without progress, up to `counted_at`. Pauses of this node do not count.
+    stalled: Duration,
+    counted_at: Instant,
+    next_probe_at: Instant,
+    /// `None` while the cell is absent.
+    present_since: Option<Instant>,
+}
+
+impl Attendance {
+    pub(super) fn new(now: Instant) -> Attendance {
+        Attendance {
+            stalled: Duration::ZERO,
+            counted_at: now,
+            next_probe_at: now,
+            present_since: Some(now),
+        }
+    }
+
+    /// True if the cell was absent until now.
+    pub(super) fn on_progress(&mut self, now: Instant) -> bool {
+        let was_absent = self.present_since.is_none();
+        self.stalled = Duration::ZERO;
+        self.counted_at = now;
+        self.present_since.get_or_insert(now);
+        was_absent
+    }
+
+    /// True if the cell has just become absent.
+    pub(super) fn on_tick(&mut self, now: Instant) -> bool {
+        self.stalled += (now - mem::replace(&mut self.counted_at, now)).min(2 * TICK);
+        self.stalled >= STALL_MAX && self.present_since.take().is_some()
+    }
+
+    /// Whether to send a probe now.
+    pub(super) fn take_probe(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.next_probe_at;
+        if is_due {
+            self.next_probe_at = now + PROBE_INTERVAL;
+        }
+        is_due
+    }
+
+    pub(super) fn present_since(&self) -> Option<Instant> {
+        self.present_since
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cell_is_absent_from_five_seconds_after_its_last_progress_until_its_next() {
+        let start = Instant::now();
+        let mut attendance = Attendance::new(start);
+        let mut events = Vec::new();
+        for tick in 0..60 {
+            let now = start + TICK * tick;
+            if [1, 3, 50].contains(&tick) && attendance.on_progress(now) {
+                events.push(("present", tick));
+            }
+            if attendance.on_tick(now) {
+                events.push(("absent", tick));
+            }
+        }
+        assert_eq!(events, [("absent", 28), ("present", 50)]);
+    }
+
+    #[test]
+    fn a_pause_of_this_node_makes_no_cell_absent() {
+        let start = Instant::now();
+        assert!(!Attendance::new(start).on_tick(start + 2 * STALL_MAX));
+    }
+}

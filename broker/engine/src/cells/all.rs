@@ -1,0 +1,211 @@
+//! Connects the core's calls for stages with `cells: all` to the links, and shows their events to operators.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
+use posthorn_auth::scope::Scope;
+use posthorn_base::ids;
+use posthorn_cluster::cell_link::Room;
+use posthorn_core::delivery::cells::links::{
+    CellCall, CellEvent, CellLinks, CellRequest, StageCall,
+};
+pub use posthorn_core::delivery::cells::total::Need;
+use posthorn_core::delivery::host::BoxThen;
+use posthorn_core::delivery::request::Total;
+use posthorn_proto::cluster::v1::cell_call::Action;
+use posthorn_proto::cluster::v1::{CellAnswer, CellProbe};
+use posthorn_runtime::telemetry::{SpanKind, TraceSpan};
+use posthorn_types::ids::CellId;
+use posthorn_types::message::command::AudienceRequest;
+use posthorn_types::message::outcome::{DeliverError, KeptInCell, Reached};
+use posthorn_types::message::topic::Topic;
+use tracing::{info, warn};
+
+use crate::cells::link::Outgoing;
+use crate::cells::report::{Subject, Waiter};
+use crate::cells::wire::{Request, scope_of};
+use crate::cells::{Cells, stage_wire};
+use crate::delivery::publishers::{AudienceResponder, Forwarder};
+use crate::delivery::{Delivery, later, trace};
+
+pub struct AllCells {
+    cells: Arc<Cells>,
+    delivery: Arc<Delivery>,
+}
+
+struct LinksOfApis {
+    cells: Arc<Cells>,
+    /// The cells and APIs.
+    absent: Mutex<BTreeSet<(CellId, Arc<str>)>>,
+}
+
+impl AllCells {
+    pub(crate) fn new(delivery: &Arc<Delivery>, cells: &Arc<Cells>) -> Arc<AllCells> {
+        let links = LinksOfApis { cells: cells.clone(), absent: Mutex::default() };
+        delivery.cells.connect(Arc::new(links));
+        Arc::new(AllCells { cells: cells.clone(), delivery: delivery.clone() })
+    }
+
+    /// Makes a call in the other cells, if the topic's stage spans them. `own` makes it in this one.
+    pub async fn join(
+        &self,
+        topic: &Topic,
+        call: StageCall,
+        need: Need,
+        deadline: Instant,
+        own: impl Future<Output = Total>,
+    ) -> Total {
+        let call =
+            CellCall { topic: topic.clone(), request: CellRequest::Stage(call), need, deadline };
+        let (sender, total) = tokio::sync::oneshot::channel();
+        let on_own = self.delivery.forwarding.join(&call, Box::new(|sum| drop(sender.send(sum))));
+        on_own(own.await);
+        total.await.unwrap_or(Err(DeliverError::Unknown))
+    }
+
+    /// Whether a client of another cell acknowledges a published message by `until`.
+    pub async fn await_arrival(
+        &self,
+        topic: &Topic,
+        kept: &[KeptInCell],
+        until: Instant,
+        deadline: Instant,
+    ) -> bool {
+        let wait = until.saturating_duration_since(Instant::now());
+        let mut answers = FuturesUnordered::new();
+        for &KeptInCell { cell, position, has_members } in kept {
+            let request = CellRequest::Stage(StageCall::Awaited { position, has_members, wait });
+            let call = CellCall { topic: topic.clone(), request, need: Need::All, deadline };
+            answers.push(later(move |then| self.delivery.cells.call(cell, &call, then)));
+        }
+        while let Some(part) = answers.next().await {
+            if part.and_then(Result::ok).is_some_and(|reached| reached.has_arrived) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// The answer to another cell's probe for these stages.
+    pub fn on_probe(&self, scope: &Scope) -> Reached {
+        self.delivery.cells.on_probe(|topics| scope.covers_stage(&topics.api, &topics.stage))
+    }
+
+    /// Performs a step of another cell's copy of a history.
+    pub async fn on_exchange(&self, topic: Topic, step: bytes::Bytes, deadline: Instant) -> Total {
+        let catch_up = &self.delivery.history.catch_up;
+        let answer = later(|then| catch_up.on_exchange(topic, step, deadline, then));
+        answer.await.unwrap_or(Err(DeliverError::Unknown))
+    }
+}
+
+impl Forwarder for AllCells {
+    fn room(&self, api: &str) -> Room {
+        self.cells.room(api)
+    }
+
+    fn forward(
+        &self,
+        request: &mut AudienceRequest,
+        deadline: Instant,
+        respond: AudienceResponder,
+    ) -> AudienceResponder {
+        if self.cells.configured().is_none() {
+            return respond;
+        }
+        let parent = request.command.post().and_then(|post| post.trace.as_deref().copied());
+        let mut span =
+            TraceSpan::child(SpanKind::Client, "forward", self.cells.others().and(parent));
+        let context = span.context();
+        let respond = move |total| {
+            trace::end(&mut span, &total);
+            drop(span);
+            respond(total);
+        };
+        self.delivery.forwarding.forward(request, deadline, context, Box::new(respond))
+    }
+}
+
+impl CellLinks for LinksOfApis {
+    fn own(&self) -> CellId {
+        self.cells.own()
+    }
+
+    fn linked(&self) -> Vec<CellId> {
+        self.cells.linked()
+    }
+
+    fn spanning_apis(&self) -> BTreeSet<Arc<str>> {
+        let stages = self.cells.stages.load();
+        let spanning = stages.all().filter(|stage| stage.topics.spans_cells);
+        spanning.map(|stage| stage.identity.api_id.clone()).collect()
+    }
+
+    fn spans(&self, topic: &Topic) -> bool {
+        self.cells.configured().is_some() && self.cells.is_spanned_by(&topic.api, &topic.stage)
+    }
+
+    fn send(&self, cell: CellId, call: &CellCall, then: BoxThen<Total>) {
+        let topic = &call.topic;
+        let of_stage = |action| (Request { action, scope: scope_of(topic) }, Subject::Stage);
+        let (request, subject) = match &call.request {
+            CellRequest::Command(request) => of_stage(stage_wire::encode_command(request)),
+            CellRequest::Stage(call) => of_stage(stage_wire::encode_call(call.clone())),
+            CellRequest::Probe => {
+                let scope = Scope::everyone().within_api(topic.api.clone());
+                (Request { action: Action::Probe(CellProbe {}), scope }, Subject::Probe)
+            }
+        };
+        let respond = |answer: Result<CellAnswer, DeliverError>| {
+            let decode = |answer| stage_wire::decode_reached(&answer).ok_or(DeliverError::Unknown);
+            then(answer.and_then(stage_wire::without_error).and_then(decode));
+        };
+        let order_key =
+            if call.is_ordered() { topic.id().0 } else { u64::from_le_bytes(ids::random()) };
+        let outgoing = Outgoing {
+            order_key,
+            request,
+            deadline: call.deadline,
+            waiter: Waiter { subject, respond: Box::new(respond) },
+            is_repeatable: call.is_repeatable(),
+        };
+        self.cells.submit(cell, Some(&topic.api), outgoing);
+    }
+
+    fn is_full(&self, api: &str) -> bool {
+        self.cells.room(api) == Room::Full
+    }
+
+    fn withdraw(&self, cell: CellId, api: &Arc<str>) {
+        self.cells.withdraw(cell, api);
+    }
+
+    fn on_event(&self, cell: CellId, api: &Arc<str>, event: CellEvent) {
+        let reporter = self.cells.reporter(cell);
+        match event {
+            CellEvent::Skipped => return reporter.metrics.skipped.increment(1),
+            CellEvent::Gap => {
+                let error = format!("a history of the API `{api}` may have lost messages of it");
+                reporter.record(None, &error);
+                return reporter.metrics.histories_reset.increment(1);
+            }
+            CellEvent::Absent => {
+                warn!(%cell, api = &**api, "a cell is absent, so publishes skip it");
+                let error = format!("it is absent, so publishes of the API `{api}` skip it");
+                reporter.record(None, &error);
+            }
+            CellEvent::Returned => info!(%cell, api = &**api, "an absent cell has returned"),
+            CellEvent::Unused => self.cells.close_link_of_api(cell, api),
+        }
+        let mut absent = self.absent.lock();
+        if event == CellEvent::Absent {
+            absent.insert((cell, api.clone()));
+        } else {
+            absent.remove(&(cell, api.clone()));
+        }
+        self.cells.set_absent(absent.iter().map(|(cell, _)| *cell));
+    }
+}

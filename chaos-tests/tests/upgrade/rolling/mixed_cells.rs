@@ -1,0 +1,58 @@
+//! A cell of the last release and a new one share a history, and are cut apart.
+
+use posthorn_chaos::audiences::group;
+use posthorn_chaos::cells::{Cells, Distance, Link, TOKEN};
+use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::hub_client::HubClient;
+use posthorn_chaos::{authorized, eventually};
+use posthorn_proto::v1::PublishRequest;
+use posthorn_proto::v1::group_service_client::GroupServiceClient;
+use posthorn_proto::v1::publish_request::Payload;
+use serde_json::json;
+
+const APIS: &str = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
+    stages: { dev: { cells: all, history: [{ groups: '*' }] } }\n";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_in_cells_of_both_releases_learn_of_a_gap_even_if_its_node_has_ended() {
+    for (writer, restarts) in [(0, false), (1, false), (1, true)] {
+        let mut cells = Cells::prepare(2, Distance::Near, || Cluster::of(1).apis(APIS)).await;
+        cells[0].equip(0, super::LAST.launch());
+        cells.bring_up(&[0, 1]).await;
+        cells.await_links().await;
+        let claims = json!({ "webpubsub.group": ["log"] });
+        let mut reader = HubClient::with_claims(&cells[1 - writer], 0, &claims).await;
+        publish(&cells, writer, "first", None).await;
+        assert_eq!(reader.data().await, "first");
+
+        cells.links_of(0).for_each(Link::cut);
+        // A new process cannot know the release of the other cell.
+        for text in [None, Some("missed")] {
+            if let Some(text) = text {
+                publish(&cells, writer, text, Some(1)).await;
+            }
+            if restarts {
+                cells[writer].take(0).kill().await;
+                cells.bring_up(&[writer]).await;
+            }
+        }
+        cells.links_of(0).for_each(Link::heal);
+        assert_eq!(reader.next("message").await["notice"], "reset");
+        publish(&cells, writer, "next", None).await;
+        assert_eq!(reader.data().await, "next");
+    }
+}
+
+async fn publish(cells: &Cells, cell: usize, text: &str, absent_cells: Option<u32>) {
+    let request = PublishRequest {
+        audience: Some(group("log")),
+        payload: Some(Payload::Text(text.into())),
+        idempotency_key: text.into(),
+        ..PublishRequest::default()
+    };
+    let response = eventually("a publish", || async {
+        let mut node = GroupServiceClient::new(cells.channel(cell, 0));
+        node.publish(authorized(TOKEN, request.clone())).await.ok()
+    });
+    assert_eq!(response.await.into_inner().reached.unwrap().absent_cells, absent_cells);
+}
