@@ -1,4 +1,4 @@
-//! What this node sends back on a stream of another cell.
+//! The replies of this node on a stream of another cell.
 
 use std::task::{Poll, ready};
 use std::time::Instant;

@@ -91,7 +91,7 @@ pub enum Origin {
     Client { connection: ConnectionId, user: Option<Box<str>>, frame_bytes: usize },
 }
 
-/// What the caller does next. It must finish a step of [`Admission::poll`] before it polls that API again.
+/// The next task of the caller. It must finish a step of [`Admission::poll`] before it polls that API again.
 pub enum Step<T> {
     Begin(Offer<T>, Permit),
     Reject(Vec<Offer<T>>, Rejection),

@@ -1,3 +1,5 @@
+//! Publishes of backends and clients wait for links.
+
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
