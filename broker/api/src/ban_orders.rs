@@ -24,7 +24,7 @@ pub(super) async fn perform(
         Some(_) | None => Vec::new(),
     };
     if others.is_empty() {
-        return perform_here(gateway, order, deadline).await;
+        return gateway.bans.perform(order, deadline).await;
     }
     let mut order = order.clone();
     let mut agreement = Agreement::default();
@@ -53,18 +53,10 @@ async fn perform_everywhere(
 ) -> Result<Vec<Effect>, BanError> {
     let cells = &gateway.cells;
     let others = join_all(others.iter().map(|cell| order.send(cells, *cell, deadline)));
-    let (own, others) = join(perform_here(gateway, order, deadline), others).await;
+    let (own, others) = join(gateway.bans.perform(order, deadline), others).await;
     if matches!(own, Err(BanError::Full)) {
         // `Full` would say that nothing was done.
         return Err(BanError::FullInCell(cells.own()));
     }
     [own].into_iter().chain(others).collect()
-}
-
-pub(super) async fn perform_here(
-    gateway: &Gateway,
-    order: &BanOrder,
-    deadline: Instant,
-) -> Result<Effect, BanError> {
-    gateway.bans.perform(order, deadline).await
 }

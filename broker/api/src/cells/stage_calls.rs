@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use posthorn_engine::bans::{BanEffect, BanOrder};
+use posthorn_engine::bans::BanOrder;
 use posthorn_engine::cells::stage_wire::{self, StageCall};
 use posthorn_engine::delivery::later;
 use posthorn_engine::delivery::publishers::Source;
@@ -18,7 +18,6 @@ use posthorn_types::message::history::Arrival;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::topic::Topic;
 
-use crate::ban_orders;
 use crate::history::size_of_page;
 
 /// A call whose stage the link's principal may reach.
@@ -57,7 +56,7 @@ impl Permitted {
     }
 
     async fn change_ban(self, order: BanOrder) -> CellAnswer {
-        BanEffect::encode(ban_orders::perform_here(&self.gateway, &order, self.deadline).await)
+        BanOrder::encode_answer(self.gateway.bans.perform(&order, self.deadline).await)
     }
 
     async fn perform(self, call: StageCall, metrics: CellMetrics) -> CellAnswer {

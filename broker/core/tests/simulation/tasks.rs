@@ -126,10 +126,11 @@ impl Process {
             let outcome = task.verdict.clone();
             let bans = self.delivery.bans.clone();
             let handle = task.handle.clone();
+            let known = bans.stamps(&handle.info, grant.user.as_deref().or(handle.info.user_id()));
             joining.finish(grant, move |joined| {
                 *outcome.lock() = Some(match joined {
                     Err(Incomplete { is_fatal: true, .. }) => Verdict::Unknown { status: 503 },
-                    _ if bans.admit(&handle, Token::Absent).is_err() => {
+                    _ if bans.admit(&handle, Token::Absent, &known).is_err() => {
                         Verdict::Unknown { status: 403 }
                     }
                     _ => Verdict::Accepted,

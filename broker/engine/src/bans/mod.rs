@@ -20,7 +20,7 @@ use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::ids::CellId;
 use posthorn_types::message::outcome::DeliverError;
 
-pub use crate::bans::other_cells::{BanEffect, BanOrder};
+pub use crate::bans::other_cells::BanOrder;
 use crate::bans::version_5::Version5;
 use crate::delivery::{Delivery, later};
 use crate::services::{CurrentStages, Services};

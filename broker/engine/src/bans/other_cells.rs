@@ -34,9 +34,6 @@ pub struct BanOrder {
     pub is_check: bool,
 }
 
-/// Encodes the effect of an order for the cell that has sent it.
-pub struct BanEffect;
-
 impl BanOrder {
     /// Any failure of the link or of that cell names the cell.
     pub async fn send(
@@ -102,10 +99,8 @@ fn unconfirmed_by(cell: CellId, error: DeliverError) -> DeliverError {
         | TooSlow
         | Unknown => DeliverError::of_cell(cell, CellFault::Absent),
     }
-}
 
-impl BanEffect {
-    pub fn encode(effect: Result<Effect, BanError>) -> CellAnswer {
+    pub fn encode_answer(effect: Result<Effect, BanError>) -> CellAnswer {
         let details = match effect {
             Ok(Effect { closed, existed, holds }) => {
                 BanDetails { closed, existed, holds, is_full: false }

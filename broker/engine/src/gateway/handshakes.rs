@@ -232,6 +232,7 @@ impl Handshakes {
         let connected = Box::pin(connected);
         async move {
             let mut answer = connected.await;
+            let known = bans.stamps(&handle.info, answer.user_id.as_deref());
             if answer.verdict == Verdict::Accepted {
                 if answer.groups.is_empty() {
                     answer.groups = of_token;
@@ -240,7 +241,7 @@ impl Handshakes {
             }
             // The backend may have named another user, and a ban may be newer than the first check.
             if answer.verdict == Verdict::Accepted
-                && let Err(cause) = bans.admit(&handle, token)
+                && let Err(cause) = bans.admit(&handle, token, &known)
             {
                 let refusal =
                     handle.read(|own| refusal_of(cause, &own.profile.identity(&handle.info)));

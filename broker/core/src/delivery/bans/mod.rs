@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use posthorn_cluster::bans::{BanKey, Banned, Identity, Subject, Token};
 use posthorn_session::Session;
+use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::command::{Change, Command};
 use posthorn_types::message::outcome::{Answered, DeliverError};
@@ -29,6 +30,8 @@ use crate::delivery::tally::Tally;
 
 /// How long the number of a ban's closed connections waits for its call.
 const COUNT_AGE_MAX: Duration = Duration::from_secs(60);
+/// A scan for one network costs about this much less than a check of all connections.
+const NETWORKS_MAX: usize = 8;
 
 pub struct Enforcer<H: Host> {
     host: Arc<H>,
@@ -42,6 +45,8 @@ pub struct Enforcer<H: Host> {
 struct State {
     /// The journal's mark at the last review. `None` if all connections must be checked.
     mark: Option<u64>,
+    /// A review checks all connections, and has not finished.
+    is_scanning: bool,
     /// How often a banned connection has arrived, or has escaped its close.
     moves: u64,
     /// The closed connections that no call has counted yet, and when the first was closed.
@@ -69,14 +74,31 @@ impl<H: Host> Enforcer<H> {
         self.host.directory(|all| all.bans().authorize(client, now_s))
     }
 
-    /// The last check of a handshake, once the connection has joined the user from `$connect`.
-    pub fn admit(&self, handle: &Arc<Handle<H>>, token: Token) -> Result<(), Banned> {
+    /// Call this when `$connect` has answered, with the user that it has named.
+    pub fn stamps(&self, info: &ConnectionInfo, user: Option<&str>) -> Vec<u64> {
+        let anonymous =
+            Identity::of_address(&info.endpoint.api_id, &info.endpoint.stage, info.source_ip);
+        let client = Identity { users: [user, None], ..anonymous };
+        self.host.directory(|all| all.bans().stamps_for(&client)).into()
+    }
+
+    /// The last check of a handshake, once the connection has joined the user from `$connect`. `known` has the stamps from
+    /// before that join. Without a token, nothing shows that the login is newer than a later revocation.
+    pub fn admit(
+        &self,
+        handle: &Arc<Handle<H>>,
+        token: Token,
+        known: &[u64],
+    ) -> Result<(), Banned> {
         let now_s = self.host.epoch_s();
         handle.with(|Session { profile, .. }, _| {
             let client = Identity { token, ..profile.identity(&handle.info) };
             let stamps = self.host.directory(|all| {
                 all.bans().authorize(&client, now_s).map(|()| all.bans().stamps_for(&client))
             })?;
+            if token == Token::Absent && stamps.iter().any(|stamp| !known.contains(stamp)) {
+                return Err(Banned::Token);
+            }
             profile.admit(token, stamps);
             Ok(())
         })
@@ -99,11 +121,20 @@ impl<H: Host> Enforcer<H> {
         let journal = self.host.directory(|all| all.bans().journal().clone());
         let mut state = self.state.lock();
         state.closed.retain(|_, (_, since)| now < *since + COUNT_AGE_MAX);
-        let before = state.mark.replace(journal.mark());
+        if state.is_scanning {
+            return;
+        }
+        let keys = state.mark.replace(journal.mark()).and_then(|mark| journal.since(mark));
+        // Each network needs a scan, so several share one.
+        let is_network = |key: &&BanKey| matches!(key.subject, Subject::Network(_));
+        let keys = keys.filter(|keys| keys.iter().filter(is_network).count() <= NETWORKS_MAX);
+        state.is_scanning = keys.is_none();
         drop(state);
-        match before.and_then(|mark| journal.since(mark)) {
+        let this = self.clone();
+        let on_scanned = move |()| this.state.lock().is_scanning = false;
+        match keys {
             Some(keys) => keys.into_iter().for_each(|key| self.apply(key, drop)),
-            None => self.close_among(self.local.registry.iter(), None, drop),
+            None => self.close_among(self.local.registry.iter(), None, on_scanned),
         }
     }
 
@@ -203,5 +234,42 @@ impl<H: Host> Enforcer<H> {
                 state.mark.take_if(|_| error != DeliverError::MOVED);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_cluster::bans::{Ban, BanClose, NEVER};
+    use posthorn_cluster::directory::{BanChange, Command, VERSION_6};
+
+    use super::*;
+    use crate::delivery::tests::*;
+
+    #[test]
+    fn a_revocation_rejects_a_handshake_without_a_token_that_its_backend_had_accepted() {
+        let node = node(&[HERE]);
+        node.host.commit(&Command::Raise { version: VERSION_6 });
+        let handle = open(&node, 1, "room");
+        let before = node.bans.stamps(&handle.info, Some("ann"));
+        handle.with(|session, _| session.profile.set_user("ann"));
+        let subject = Subject::Tokens("ann".into());
+        let close = Some(BanClose::new(1, subject.default_frame()));
+        let key = BanKey { api: "api".into(), stage: "stage".into(), subject };
+        let ban = Ban {
+            until_s: NEVER,
+            issued_before_s: 1,
+            made_at_s: 0,
+            made_by: "".into(),
+            note: "".into(),
+            close,
+        };
+        node.host.commit(&Command::ChangeBans {
+            run: HERE,
+
+            change: BanChange::Put(key, ban).into(),
+        });
+        assert_eq!(node.bans.admit(&handle, Token::Absent, &before), Err(Banned::Token));
+        let after = node.bans.stamps(&handle.info, Some("ann"));
+        assert_eq!(node.bans.admit(&handle, Token::Absent, &after), Ok(()));
     }
 }
