@@ -23,15 +23,23 @@ impl<S: Ord + Clone, T> FairQueue<S, T> {
         self.len += 1;
     }
 
-    /// Begin the item before you call this again.
-    pub(super) fn pop_if(&mut self, has_room: impl FnOnce() -> bool) -> Option<T> {
-        while self.by_sender.get(self.turns.front()?)?.is_empty() {
-            self.by_sender.remove(&self.turns.pop_front()?);
+    /// Begin the item before you call this again. A sender that may not go keeps its place.
+    pub(super) fn pop_if(&mut self, has_room: bool, may_go: impl Fn(&S) -> bool) -> Option<T> {
+        let mut place = 0;
+        loop {
+            let sender = self.turns.get(place)?;
+            if self.by_sender.get(sender)?.is_empty() {
+                self.by_sender.remove(&self.turns.remove(place)?);
+            } else if !has_room {
+                return None;
+            } else if may_go(sender) {
+                break;
+            } else {
+                place += 1;
+            }
         }
-        if !has_room() {
-            return None;
-        }
-        self.turns.rotate_left(1);
+        let sender = self.turns.remove(place)?;
+        self.turns.push_back(sender);
         self.len -= 1;
         self.by_sender.get_mut(self.turns.back()?)?.pop_front()
     }

@@ -185,7 +185,7 @@ impl<T> Admission<T> {
         let Some(api) = self.apis.get_mut(name) else { return Step::Done };
         api.beginning = None;
         let links = if api.spanning.has_senders() { node.room(name) } else { Room::Unlimited };
-        if !api.share.has_room(now, links) {
+        if !api.share.has_room(now, links) || !api.share.takes_clients(links) {
             api.links_full_at = now;
             if now > api.links_used_at + STALL_MIN {
                 api.stalled_at = now;
@@ -232,6 +232,13 @@ impl<T> Admission<T> {
         let api = self.apis.entry(name.clone()).or_insert_with(|| Api::new(now));
         api.window.on_answered(now, permit.ticket, cost, busy);
         true
+    }
+
+    /// A publish that has begun waits for an answer of another cell. That cell's publishes need the window, too.
+    pub fn on_delayed(&mut self, now: Instant, name: &str, permit: Permit) {
+        if let Some(api) = self.apis.get_mut(name) {
+            api.window.on_answered(now, permit.ticket, 0, Duration::ZERO);
+        }
     }
 
     /// A publish for other cells has its result.
@@ -282,11 +289,13 @@ impl<T> Api<T> {
     ) -> bool {
         let spans = offer.link_bytes.is_some();
         let window_has_room = self.window.has_room(now);
-        let links_have_room =
-            (spans || self.spanning.has_senders()) && self.share.has_room(now, links());
+        let links = if spans || self.spanning.has_senders() { links() } else { Room::Unlimited };
+        let links_have_room = self.share.has_room(now, links);
         let spanning_is_next = self.spanning.has_senders() && window_has_room && links_have_room;
         let gets_window = window_has_room && !self.local.has_senders() && !spanning_is_next;
-        let gets_links = links_have_room && !spanning_is_next;
+        let gets_links = links_have_room
+            && !spanning_is_next
+            && (!offer.is_of_client() || self.share.takes_clients(links));
         (cost.is_none() || gets_window)
             && (!spans || gets_links)
             && self.queue_of(offer).of(&offer.sender()).is_none()
@@ -313,9 +322,11 @@ impl<T> Api<T> {
         (0..2).find_map(|_| {
             self.is_turn_of_local = !self.is_turn_of_local;
             if self.is_turn_of_local {
-                return self.local.pop_if(|| has_room);
+                return self.local.pop_if(has_room, |_| true);
             }
-            self.spanning.pop_if(|| has_room && self.share.has_room(now, links))
+            let takes_clients = self.share.takes_clients(links);
+            let may_go = |sender: &Sender| takes_clients || matches!(sender, Sender::Backends(_));
+            self.spanning.pop_if(has_room && self.share.has_room(now, links), may_go)
         })
     }
 
@@ -331,6 +342,9 @@ impl<T> Api<T> {
         if let Some(bytes) = link_bytes {
             self.share.charge(now, ticket, bytes);
             self.links_used_at = now;
+        }
+        if let Some(bytes) = link_bytes.filter(|_| offer.is_of_client()) {
+            self.share.charge_client(ticket, bytes);
         }
         let is_charged = cost.is_some();
         let waits_since =
@@ -388,6 +402,10 @@ impl<T> Api<T> {
 }
 
 impl<T> Offer<T> {
+    fn is_of_client(&self) -> bool {
+        matches!(self.origin, Origin::Client { .. })
+    }
+
     fn sender(&self) -> Sender {
         match &self.origin {
             Origin::Call { .. } | Origin::Stream { .. } => Sender::Backends(self.topic),

@@ -13,6 +13,7 @@ struct Scene {
     now: Instant,
     /// The publishes that have begun, or were rejected.
     log: Vec<String>,
+    last_permit: Option<Permit>,
 }
 
 impl Node<Name> for Room {
@@ -43,7 +44,13 @@ impl Node<Name> for Room {
 
 impl Scene {
     fn with(links: Room) -> Scene {
-        Scene { admission: Admission::default(), links, now: Instant::now(), log: Vec::new() }
+        Scene {
+            admission: Admission::default(),
+            links,
+            now: Instant::now(),
+            log: Vec::new(),
+            last_permit: None,
+        }
     }
 
     fn call(&mut self, name: Name, link_bytes: Option<usize>) {
@@ -85,7 +92,10 @@ impl Scene {
 
     fn record(&mut self, step: Step<Name>) {
         match step {
-            Step::Begin(offer, _) => self.log.push(offer.publish.into()),
+            Step::Begin(offer, permit) => {
+                self.log.push(offer.publish.into());
+                self.last_permit = Some(permit);
+            }
             Step::Reject(offers, why) => {
                 self.log.extend(offers.iter().map(|offer| format!("{} {why:?}", offer.publish)));
             }
@@ -143,4 +153,31 @@ fn only_a_long_queue_loses_its_abandoned_publishes() {
     assert_eq!(scene.pass(SECOND, Room::Full), "");
     scene.send("awaited", SWEEP_BYTES / 2);
     assert_eq!(scene.pass(SECOND, Room::Unlimited), "abandoned Abandoned, awaited");
+}
+
+#[test]
+fn clients_wait_for_the_answers_of_a_slow_cell_and_backends_pass_them() {
+    let free = Room::Free { window: 1000 };
+    let mut scene = Scene::with(free);
+    let connection = ConnectionId::from_random([1; 16]);
+    scene.offer(Origin::Client { connection, user: None, frame_bytes: 1 }, "a", Some(1 << 20));
+    assert_eq!(scene.pass(SECOND, free), "a");
+    scene.send("b", 1);
+    scene.call("c", Some(1));
+    assert_eq!(scene.pass(SECOND, free), "c");
+    assert_eq!(scene.pass(SECOND, Room::Unlimited), "b");
+}
+
+#[test]
+fn a_delayed_publish_returns_its_room_in_the_window() {
+    let mut scene = Scene::with(Room::Unlimited);
+    let now = scene.now;
+    scene.call("a", Some(1));
+    let permit = scene.last_permit.unwrap();
+    let api = scene.admission.apis.get_mut("api").unwrap();
+    api.window.charge(now, permit.ticket, WINDOW, Progress::Accepted);
+    scene.call("b", None);
+    assert_eq!(scene.pass(SECOND / 4, Room::Unlimited), "a");
+    scene.admission.on_delayed(now, "api", permit);
+    assert_eq!(scene.pass(SECOND / 4, Room::Unlimited), "b");
 }

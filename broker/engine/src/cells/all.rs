@@ -176,7 +176,7 @@ impl CellLinks for LinksOfApis {
     }
 
     fn is_full(&self, api: &str) -> bool {
-        self.cells.room(api) == Room::Full
+        self.cells.room(api) <= Room::Full
     }
 
     fn withdraw(&self, cell: CellId, api: &Arc<str>) {

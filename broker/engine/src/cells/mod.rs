@@ -175,10 +175,9 @@ impl Cells {
     pub fn status(&self) -> Vec<CellLink> {
         let others = self.others.load();
         let status = others.iter().map(|(cell, other)| match other {
-            Other::Linked(links) => CellLink {
-                is_absent: self.absent.load(Ordering::Relaxed) & 1 << cell.number() != 0,
-                ..links.main.status()
-            },
+            Other::Linked(links) => {
+                CellLink { is_absent: self.is_absent(*cell), ..links.main.status() }
+            }
             Other::Retired => CellLink {
                 cell_id: cell.number(),
                 state: CellLinkState::Retired.into(),
@@ -230,6 +229,10 @@ impl Cells {
         matches!(self.others.load().get(&cell), Some(Other::Retired))
     }
 
+    fn is_absent(&self, cell: CellId) -> bool {
+        self.absent.load(Ordering::Relaxed) & 1 << cell.number() != 0
+    }
+
     fn set_absent(&self, absent: impl Iterator<Item = CellId>) {
         let bits = absent.fold(0, |bits, cell| bits | 1 << cell.number());
         self.absent.store(bits, Ordering::Relaxed);
@@ -247,9 +250,9 @@ impl Cells {
     /// Of the API's fullest link.
     fn room(&self, api: &str) -> Room {
         let others = self.others.load();
-        let links = others.values().filter_map(|other| match other {
-            Other::Linked(links) => links.find(api),
-            Other::Retired => None,
+        let links = others.iter().filter_map(|(cell, other)| match other {
+            Other::Linked(links) if !self.is_absent(*cell) => links.find(api),
+            Other::Linked(_) | Other::Retired => None,
         });
         links.map(|link| link.room()).min().unwrap_or(Room::Unlimited)
     }

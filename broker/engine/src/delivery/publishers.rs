@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::failures::FailureReason;
+use posthorn_cluster::bans::{Identity, Token};
 use posthorn_cluster::cell_link::Room;
 use posthorn_cluster::directory::Directory;
 use posthorn_consensus::Consensus;
@@ -287,20 +288,34 @@ impl Publishers {
         if offer.link_bytes.is_none() {
             return self.check_owner(&sender, offer, permit);
         }
-        if is_silenced(&sender) {
-            part.iter().for_each(StreamPart::cut_short);
-            if !part.as_ref().is_some_and(StreamPart::is_owed) {
-                return self.deliver(offer, permit, Err(DeliverError::Gone));
-            }
-        }
         let this = self.clone();
         let lane = (sender.info.connection, offer.topic);
-        self.waiting_ends.pass(lane, part.clone(), move |()| {
+        let api = offer.publish.request.topic.api.clone();
+        let has_passed = self.waiting_ends.pass(lane, part.clone(), move |()| {
+            if this.is_silenced(&sender) {
+                part.iter().for_each(StreamPart::cut_short);
+                if !part.as_ref().is_some_and(StreamPart::is_owed) {
+                    return this.deliver(offer, permit, Err(DeliverError::Gone));
+                }
+            }
             if let Some(part) = part {
                 offer.publish = this.follow_part(lane, part, offer.publish);
             }
             this.check_owner(&sender, offer, permit);
         });
+        if !has_passed {
+            self.state.lock().admission.on_delayed(Instant::now(), &api, permit);
+        }
+    }
+
+    /// A block or a close must silence a client, also if the link is far behind. A block cannot close one that has left.
+    fn is_silenced(&self, sender: &Arc<ConnectionHandle>) -> bool {
+        sender.read(|session| {
+            let client =
+                || Identity { token: Token::Absent, ..session.profile.identity(&sender.info) };
+            session.is_closed_by_backend()
+                || session.is_over() && self.delivery.bans.authorize(&client()).is_err()
+        })
     }
 
     /// Notes the result of a piece, or gives an end the error of its stream.
@@ -488,12 +503,6 @@ impl Source {
         let Source::Client { part, .. } = self else { return None };
         part.as_ref()
     }
-}
-
-/// A ban or a close must silence a client, also if the link is far behind. A ban cannot close one that has left.
-fn is_silenced(sender: &Arc<ConnectionHandle>) -> bool {
-    sender.read(|session| session.is_closed_by_backend())
-        || sender.read(|session| session.is_over()) && sender.is_banned()
 }
 
 fn content_bytes(body: &Body) -> usize {

@@ -49,16 +49,16 @@ struct Waiting {
 }
 
 impl WaitingEnds {
-    pub(super) fn pass(&self, lane: Lane, part: Option<StreamPart>, send: impl Then<()>) {
+    /// False if the message must wait.
+    pub(super) fn pass(&self, lane: Lane, part: Option<StreamPart>, send: impl Then<()>) -> bool {
         let mut lanes = self.0.lock();
         if lanes.contains_key(&lane) || part.as_ref().is_some_and(StreamPart::awaits_pieces) {
-            return lanes
-                .entry(lane)
-                .or_default()
-                .push_back(Waiting { part, send: Some(Box::new(send)) });
+            lanes.entry(lane).or_default().push_back(Waiting { part, send: Some(Box::new(send)) });
+            return false;
         }
         drop(lanes);
         send(());
+        true
     }
 
     /// Call this after [`StreamPart::on_result`].

@@ -156,7 +156,7 @@ pub enum Room {
     Free {
         window: usize,
     },
-    /// No call would wait.
+    /// There is no link to wait for.
     Unlimited,
 }
 
@@ -382,7 +382,7 @@ impl<Q: Clone, R> Link<Q, R> {
     pub fn room(&self) -> Room {
         let current = self.current();
         if self.state == State::Down {
-            Room::Unlimited
+            Room::Free { window: self.window }
         } else if self.calls >= CALLS_MAX / 2 || self.bytes >= BYTES_MAX / 2 {
             Room::Full
         } else if self.queue.bytes() + current.map_or(0, Stream::unread_bytes) < self.window {

@@ -34,7 +34,7 @@ pub(super) struct Queue<Q, R> {
     calls: VecDeque<Entry<Q, R>>,
     /// False if calls have returned, and are not yet at their old places.
     is_sorted: bool,
-    /// Including the calls that are held.
+    /// Without the calls that are held, because one order key must not fill the link for all.
     bytes: usize,
     /// By order key.
     holds: BTreeMap<u64, Hold<Q, R>>,
@@ -74,8 +74,8 @@ impl<Q, R> Queue<Q, R> {
         }
         loop {
             let entry = self.calls.pop_front()?;
+            self.bytes -= entry.call.bytes;
             let Some(hold) = self.holds.get_mut(&entry.call.order_key) else {
-                self.bytes -= entry.call.bytes;
                 return Some(entry);
             };
             hold.held.push(entry);
@@ -95,6 +95,7 @@ impl<Q, R> Queue<Q, R> {
         hold.unanswered -= 1;
         if hold.unanswered == 0 {
             self.is_sorted &= hold.held.is_empty();
+            self.bytes += hold.held.iter().map(|entry| entry.call.bytes).sum::<usize>();
             self.calls.extend(hold.held.drain(..));
             self.holds.remove(&order_key);
         }
@@ -108,12 +109,36 @@ impl<Q, R> Queue<Q, R> {
             taken.extend(entries.extract_if(.., |entry| is_meant(&entry.call)));
         }
         self.calls = calls.into();
-        self.bytes -= taken.iter().map(|entry| entry.call.bytes).sum::<usize>();
+        self.bytes = self.calls.iter().map(|entry| entry.call.bytes).sum::<usize>();
         taken
     }
 
     pub(super) fn first_deadline(&self) -> Option<Instant> {
         let held = self.holds.values().flat_map(|hold| &hold.held);
         self.calls.iter().chain(held).map(|entry| entry.call.deadline).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_held_call_takes_no_room() {
+        let deadline = Instant::now();
+        let call = Call {
+            order_key: 1,
+            bytes: 9,
+            deadline,
+            is_repeatable: false,
+            request: (),
+            responder: (),
+        };
+        let mut queue = Queue::new();
+        queue.hold(1);
+        queue.insert(Entry { number: 1, stale_at: deadline, is_repeated: false, call });
+        assert_eq!((queue.pop().is_some(), queue.bytes()), (false, 0));
+        queue.release(1);
+        assert_eq!(queue.bytes(), 9);
     }
 }
