@@ -226,4 +226,25 @@ pub(super) const BUGS: &[Mutant] = &[
         new: "let _ = self.log;",
         caught_by: Test::Unit("large_and_small_topics"),
     },
+    Mutant {
+        name: "append-past-a-gap-between-cells",
+        file: "broker/core/src/delivery/partitions/origins.rs",
+        old: "previous > known.number",
+        new: "previous == u64::MAX",
+        caught_by: Test::File("simulation", "fleets"),
+    },
+    Mutant {
+        name: "overtake-a-third-cell",
+        file: "broker/core/src/delivery/partitions/origins.rs",
+        old: "shipment.after.iter().any(lacks)",
+        new: "false",
+        caught_by: Test::File("simulation", "fleets"),
+    },
+    Mutant {
+        name: "end-before-the-entries-of-other-cells",
+        file: "broker/core/src/delivery/history/mod.rs",
+        old: "entry.wants_stamp && post.is_last",
+        new: "false",
+        caught_by: Test::File("cluster", "histories::an_end_a_removal"),
+    },
 ];

@@ -10,17 +10,14 @@ use self::Feature::*;
 use super::history::{ClientKind, Target};
 use crate::chance::Chance;
 
-/// Combinations with known bugs. A seed selects none of them, unless [`Choices`] allow it.
-pub const KNOWN_BUGS: &[&[Feature]] = &[
-    // After a gap between cells, histories are emptied or reordered, and calls arrive late.
-    &[AllCells, CutCellLink],
-    &[AllCells, ResetCellLink],
-    &[AllCells, Freeze],
-];
-
-/// Until its last node is upgraded, a cluster bans like release 0.6. That misses renamed users, and
-/// a block can lose the last message.
+/// Nodes of the last release have these bugs themselves, and a cluster works like them until its last
+/// node is upgraded. A seed selects none of them, unless [`Choices`] allow it.
 const BUGS_OF_LAST_RELEASE: &[&[Feature]] = &[
+    // After a gap between cells, histories are emptied or reordered, and calls arrive late.
+    &[AllCells, CutCellLink, LastRelease],
+    &[AllCells, ResetCellLink, LastRelease],
+    &[AllCells, Freeze, LastRelease],
+    // A ban misses renamed users, and a block can lose the last message.
     &[Renames, Revocations, LastRelease],
     &[Renames, Blocks, LastRelease],
     &[ReliableClients, Blocks, LastRelease],
@@ -134,7 +131,7 @@ pub struct Choices {
     /// Features and faults that no run has
     #[arg(long, value_delimiter = ',', hide_possible_values = true)]
     pub without: Vec<Feature>,
-    /// Also select the combinations with known bugs
+    /// Also select the combinations in which the last release has known bugs
     #[arg(long)]
     pub known_bugs: bool,
 }
@@ -288,7 +285,7 @@ fn select(chance: &mut Chance, choices: &Choices) -> BTreeSet<Feature> {
             features.retain(|one| one.fits(topology));
         }
     }
-    for bug in KNOWN_BUGS.iter().chain(BUGS_OF_LAST_RELEASE) {
+    for bug in BUGS_OF_LAST_RELEASE {
         if !choices.known_bugs && bug.iter().all(|one| features.contains(one)) {
             let spare = if bug[0] == ReliableClients { &bug[1..] } else { bug };
             features.remove(&chance.pick(spare));

@@ -69,7 +69,12 @@ async fn assert_nothing_is_lost(cut_for: Duration) {
 }
 
 /// Repeats each message at the next node until it is accepted. Returns their number.
-async fn write(name: &str, cell: usize, nodes: [Channel; 3], is_over: watch::Receiver<bool>) -> u64 {
+async fn write(
+    name: &str,
+    cell: usize,
+    nodes: [Channel; 3],
+    is_over: watch::Receiver<bool>,
+) -> u64 {
     let mut nodes = nodes.iter().cycle();
     let mut is_last = false;
     let mut number = 0;

@@ -7,6 +7,7 @@
 mod absent_cells;
 mod cell_links;
 mod cells;
+mod cells_apart;
 mod crowd;
 mod detours;
 mod full_disks;
@@ -17,6 +18,7 @@ mod many_bans;
 mod outages;
 mod overload;
 mod recovery;
+mod replaced_cell;
 mod slow_link;
 mod slowness;
 mod strangers;

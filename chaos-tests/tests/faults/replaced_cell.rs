@@ -26,11 +26,13 @@ async fn no_end_removal_close_or_ban_fails_while_a_cell_is_replaced() {
     alone.others.clear();
     cells.configure(OLD, &alone);
     cells.bring_up(&[OLD]).await;
-    let api = |cells: &Cells, cell| Management::new(cells[cell].node(0).at("api")).with_token(TOKEN);
+    let api =
+        |cells: &Cells, cell| Management::new(cells[cell].node(0).at("api")).with_token(TOKEN);
     let claims = json!({ "sub": "ann", "webpubsub.group": ["log"] });
     let client = HubClient::with_claims(&cells[OLD], 1, &claims).await;
     let log = json!({ "apiId": "dev", "stage": "dev", "group": "log" });
-    call(&api(&cells, OLD), "GroupService/Publish", json!({ "audience": log, "text": "early" })).await;
+    call(&api(&cells, OLD), "GroupService/Publish", json!({ "audience": log, "text": "early" }))
+        .await;
     let target = Arc::new(Mutex::new(api(&cells, OLD)));
     let (count, mut rounds) = watch::channel(0);
     let backend = tokio::spawn(keep_calling(target.clone(), count));
@@ -44,7 +46,8 @@ async fn no_end_removal_close_or_ban_fails_while_a_cell_is_replaced() {
     cells.await_links().await;
     await_rounds().await;
     eventually("the copy of the history", || async {
-        let page = call(&api(&cells, NEW), "GroupService/ReadHistory", json!({ "audience": log })).await;
+        let page =
+            call(&api(&cells, NEW), "GroupService/ReadHistory", json!({ "audience": log })).await;
         page.contains("early").then_some(())
     })
     .await;
