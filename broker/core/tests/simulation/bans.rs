@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use posthorn_core::cluster::bans::{Ban, BanClose, BanKey, NEVER, Subject};
 use posthorn_core::cluster::directory::{BanChange, Command, VERSION_6};
-use posthorn_core::connection::CloseFrame;
+use posthorn_core::connection::{CloseCause, CloseFrame};
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::message::outcome::DeliverError;
 use posthorn_core::session::Session;
@@ -82,6 +82,7 @@ impl Scenario {
     }
 
     fn step(&mut self) {
+        self.reject_early_handshakes();
         let world = &mut self.world;
         world.step();
         for call in &mut self.calls {
@@ -103,6 +104,19 @@ impl Scenario {
                 begun.as_ref().is_none_or(|all| all.contains(id)),
                 "{id} is newer than its ban"
             );
+        }
+    }
+
+    /// A node serves only once its replica has its own `Join`, and so all earlier bans. The
+    /// simulated processes do not wait for that.
+    fn reject_early_handshakes(&self) {
+        for process in self.world.processes() {
+            for task in process.connections.values().filter(|task| !task.upgraded) {
+                let has_joined = process.state.lock().replica.is_current(task.handle.owner);
+                if !has_joined {
+                    task.handle.close(CloseCause::Expired);
+                }
+            }
         }
     }
 

@@ -9,7 +9,6 @@
 //! it, so a handshake needs no barrier.
 
 pub mod agreement;
-mod applicant;
 mod check;
 mod journal;
 
@@ -22,7 +21,6 @@ use std::sync::Arc;
 use posthorn_types::connection::CloseFrame;
 use posthorn_types::network::Network;
 
-pub use self::applicant::Applicant;
 pub use self::check::{Banned, Identity, SKEW_MAX_S, Token};
 pub use self::journal::Journal;
 
