@@ -67,6 +67,20 @@ impl BanOrder {
         is_of_stage.then_some(BanOrder { key, ban, idempotency_key, attempt, is_check })
     }
 
+    pub fn encode_answer(effect: Result<Effect, BanError>) -> CellAnswer {
+        let details = match effect {
+            Ok(Effect { closed, existed, holds }) => {
+                BanDetails { closed, existed, holds, is_full: false }
+            }
+            Err(BanError::Full | BanError::FullInCell(_)) => {
+                BanDetails { is_full: true, ..BanDetails::default() }
+            }
+            Err(BanError::NotUpgraded) => return wire::encode_failure(Failure::Unsupported),
+            Err(BanError::Failed(error)) => return wire::encode_answer(&Err(error), None),
+        };
+        CellAnswer { details: details.encode_to_vec().into(), ..CellAnswer::default() }
+    }
+
     fn encode(&self) -> Action {
         let change = match &self.ban {
             Some((ban, _)) => Change::Put((self.key.clone(), ban.clone()).to_message()),
@@ -98,19 +112,5 @@ fn unconfirmed_by(cell: CellId, error: DeliverError) -> DeliverError {
         | TooManyGroups
         | TooSlow
         | Unknown => DeliverError::of_cell(cell, CellFault::Absent),
-    }
-
-    pub fn encode_answer(effect: Result<Effect, BanError>) -> CellAnswer {
-        let details = match effect {
-            Ok(Effect { closed, existed, holds }) => {
-                BanDetails { closed, existed, holds, is_full: false }
-            }
-            Err(BanError::Full | BanError::FullInCell(_)) => {
-                BanDetails { is_full: true, ..BanDetails::default() }
-            }
-            Err(BanError::NotUpgraded) => return wire::encode_failure(Failure::Unsupported),
-            Err(BanError::Failed(error)) => return wire::encode_answer(&Err(error), None),
-        };
-        CellAnswer { details: details.encode_to_vec().into(), ..CellAnswer::default() }
     }
 }
