@@ -49,6 +49,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// An attempt that takes longer may have met a dead node, so the next one begins beside it.
 const DIAL_STAGGER: Duration = Duration::from_millis(750);
+/// The same once the link is down. More handshakes would keep an overloaded cell from finishing any.
+const DOWN_STAGGER: Duration = Duration::from_secs(3);
 /// A batch takes no further call once it has this many, or this many bytes.
 const BATCH_CALLS: usize = 256;
 const BATCH_BYTES: usize = 64 * 1024;
@@ -452,7 +454,8 @@ impl<Q: Clone, R> Link<Q, R> {
         if self.is_closed || !self.needs_stream() {
             return None;
         }
-        self.dials.values().map(|at| *at + DIAL_STAGGER).chain([self.next_dial_at]).max()
+        let stagger = if self.state == State::Down { DOWN_STAGGER } else { DIAL_STAGGER };
+        self.dials.values().map(|at| *at + stagger).chain([self.next_dial_at]).max()
     }
 
     /// Abandons the attempts in progress, and forgets those that have failed.

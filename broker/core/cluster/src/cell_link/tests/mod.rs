@@ -291,3 +291,15 @@ fn a_closed_link_fails_its_queue_and_awaits_its_answers() {
     assert_eq!(scene.answer(FIRST, 0), Some("a"));
     assert!(scene.link.is_finished());
 }
+
+#[test]
+fn a_link_that_is_down_dials_a_slow_cell_only_every_three_seconds() {
+    let start = Instant::now();
+    let mut link = Link::<(), ()>::new(start);
+    let mut dials_ms = Vec::new();
+    for ms in (0..8000).step_by(250) {
+        link.handle_timeout(start + Duration::from_millis(ms));
+        dials_ms.extend(link.poll_action().map(|_| ms));
+    }
+    assert_eq!(dials_ms, [0, 750, 1500, 4500, 7500]);
+}
