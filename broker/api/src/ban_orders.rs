@@ -16,6 +16,7 @@ pub(super) async fn perform(
     order: &BanOrder,
     only: Option<CellId>,
     deadline: Instant,
+    is_given_up: impl Fn() -> bool,
 ) -> Result<Effect, BanError> {
     let cells = &gateway.cells;
     let others = match only {
@@ -36,6 +37,10 @@ pub(super) async fn perform(
             Step::Check => order.is_check = true,
             Step::Repeat(pause) => {
                 tokio::time::sleep(pause).await;
+                // Its caller may have made the other change, after a further attempt of this one.
+                if is_given_up() {
+                    return Err(DeliverError::Unknown.into());
+                }
                 order.is_check = false;
                 changed_at = Instant::now();
             }

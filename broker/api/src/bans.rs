@@ -199,7 +199,8 @@ impl Bans {
         let order = call.order(key, None);
         let deadline = call.attempt.deadline;
         let lifted =
-            until(deadline, ban_orders::perform(&self.gateway, &order, None, deadline)).await;
+            until(deadline, ban_orders::perform(&self.gateway, &order, None, deadline, || false))
+                .await;
         let existed = audit.end(lifted).map_err(ApiError::from)?.existed;
         Ok(Response::new(LiftBanResponse { existed, unreached_cells: self.unreached_cells(&call) }))
     }
@@ -263,12 +264,14 @@ impl Bans {
         let only = call.only;
         let deadline = call.attempt.deadline.max(Instant::now() + COMPLETION_TIME);
         // It outlives its call. Otherwise a short deadline could leave the ban in only some cells.
-        let task = tokio::spawn(async move {
+        let (caller, closed) = tokio::sync::oneshot::channel();
+        tokio::spawn(async move {
             let effect =
-                until(deadline, ban_orders::perform(&gateway, &order, only, deadline)).await;
-            audit.end_counted(effect.map(|effect| effect.closed), |closed| *closed)
+                ban_orders::perform(&gateway, &order, only, deadline, || caller.is_closed());
+            let closed = until(deadline, effect).await.map(|effect| effect.closed);
+            let _ = caller.send(audit.end_counted(closed, |closed| *closed));
         });
-        let closed = async { task.await.unwrap_or(Err(DeliverError::Unknown.into())) };
+        let closed = async { closed.await.unwrap_or(Err(DeliverError::Unknown.into())) };
         Ok(until(call.attempt.deadline, closed).await?)
     }
 

@@ -46,7 +46,7 @@ struct Call {
 
 #[test]
 fn bans_close_exactly_their_connections_for_a_quarter_of_all_seeds() {
-    let seeds = crate::seeds();
+    let seeds = crate::seeds("seeds", 0..crate::SEEDS);
     let is_shown = seeds.end - seeds.start == 1;
     let mut confirmed = 0;
     for seed in seeds.clone().filter(|seed| matches!(seed % 12, 0 | 1 | 5)) {

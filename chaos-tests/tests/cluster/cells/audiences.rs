@@ -166,6 +166,23 @@ async fn a_cell_without_room_for_a_ban_is_named() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_block_that_was_given_up_is_not_made_again_after_a_lift() {
+    let Scene { cells, .. } = Scene::start(2).await;
+    let caller = Caller::at(&cells, 0);
+    let listed = async || caller.call("BanService/ListBans", &json!({})).await.body["bans"].clone();
+    cells.link(0, 1).cut();
+    let block = json!({ "apiId": "dev", "stage": "dev", "userId": "eve" });
+    caller.call_with("BanService/BlockClients", &[("connect-timeout-ms", "300")], &block).await;
+    eventually("the block", || async { listed().await.get(0).map(drop) }).await;
+    let lift = json!({ "apiId": "dev", "stage": "dev", "blockedUserId": "eve" });
+    assert_eq!(Caller::at(&cells, 1).call("BanService/LiftBan", &lift).await.reason, "OK");
+    cells.link(0, 1).heal();
+    let has_ended = || async { cells[0].node(0).log().contains("BlockClients").then_some(()) };
+    eventually("the block's line in the audit log", has_ended).await;
+    assert_eq!(listed().await, json!([]));
+}
+
 impl Scene {
     async fn start(count: usize) -> Scene {
         let cells = Cells::start(count, Distance::Near, || Cluster::of(1).apis(APIS)).await;

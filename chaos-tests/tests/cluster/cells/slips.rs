@@ -22,7 +22,7 @@ async fn a_wrong_token_number_or_address_is_named_and_no_client_is_gone() {
     let good = cells.settings(0);
     let at = |url: String| CellSettings { others: [(1, Other::At(url))].into(), ..good.clone() };
     let with_token = |token: &str| CellSettings { token: token.to_owned(), ..good.clone() };
-    cells.configure(0, &with_token("wrong"));
+    cells.configure(0, &CellSettings { others: [].into(), ..with_token("wrong") });
     let ((), stranger) = tokio::join!(cells.bring_up(&[0, 1, 2]), Cluster::of(1).start());
     let mut client = cells[1].client(0).await;
     let id = client.id().await;
