@@ -68,7 +68,12 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
     };
     let is_ending = connection
         .is_some_and(|one| one.ended < at || one.closes.first().is_some_and(|close| *close < at));
+    // The node was closing it, but that frame comes last.
+    let precedes_close =
+        connection.is_some_and(|one| one.close_code.is_some() && one.ended < at + SECOND);
     let is_away = connection.is_some_and(|one| was_away(one, call.name, at));
+    let has_ended_unseen =
+        is_away && call.failures.iter().any(|(_, own)| own.status == "CONNECTION_GONE");
     let is_request = matches!(call.operation, Operation::Request(_));
     match &*failure.status {
         // The checkers `finality` and `ends` judge this.
@@ -86,8 +91,12 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
         _ if call.has(Feature::WaitFor) && (is_away || is_ending) => true,
         // A repetition gets the answer of the first post.
         _ if call.has(Feature::WaitFor) => may_be_unavailable(facts, call.name, at),
-        "OUTCOME_UNKNOWN" | "504" if is_ending && facts.plan.has(Feature::Copies) => true,
-        _ if call.client.is_some() && is_ending => true,
+        "OUTCOME_UNKNOWN" | "504"
+            if (is_ending || has_ended_unseen) && facts.plan.has(Feature::Copies) =>
+        {
+            true
+        }
+        _ if call.client.is_some() && (is_ending || precedes_close) => true,
         _ => may_be_unavailable(facts, began, at),
     }
 }
