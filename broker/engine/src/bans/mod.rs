@@ -150,6 +150,10 @@ pub(crate) fn details_of(cause: Banned, client: &Identity<'_>) -> String {
 pub(crate) fn refusal_of(cause: Banned, client: &Identity<'_>) -> Refusal {
     let refusal = match cause {
         Banned::Address | Banned::User => Refusal::BLOCKED,
+        // Only the backend can tell whether its login is still valid, so it should try again.
+        Banned::Token if client.token == Token::Absent => {
+            Refusal { status: 503, message: "Service Unavailable".into(), ..Refusal::REVOKED }
+        }
         Banned::Token | Banned::UndatedToken => Refusal::REVOKED,
     };
     Refusal { reason: Some(details_of(cause, client)), ..refusal }

@@ -243,8 +243,9 @@ impl Handshakes {
             if answer.verdict == Verdict::Accepted
                 && let Err(cause) = bans.admit(&handle, token, &known)
             {
-                let refusal =
-                    handle.read(|own| refusal_of(cause, &own.profile.identity(&handle.info)));
+                let refusal = handle.read(|own| {
+                    refusal_of(cause, &Identity { token, ..own.profile.identity(&handle.info) })
+                });
                 let details = refusal.reason.as_deref().unwrap_or_default();
                 stage.on_rejected(&handle.info, "$connect", FailureReason::Banned, details);
                 answer.overrule(&refusal);
