@@ -23,7 +23,7 @@ const APIS: &str = "apis:\n  dev:\n    route_selection_expression: $request.body
 const CELLS: usize = 3;
 /// With so many, the killed node is the primary of some.
 const GROUPS: [&str; 8] = ["short", "a", "b", "c", "d", "e", "f", "g"];
-const INTERVAL: Duration = Duration::from_millis(200);
+const INTERVAL: Duration = Duration::from_millis(400);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_delays_messages_and_loses_none_that_a_history_holds() {
@@ -108,7 +108,7 @@ async fn read(mut client: HubClient) -> u64 {
     let mut finished = 0;
     while finished < CELLS {
         let message = client.next("message").await;
-        client.acknowledge(message["sequenceId"].as_u64().unwrap()).await;
+        client.send(&json!({ "type": "sequenceAck", "sequenceId": message["sequenceId"] })).await;
         if message["notice"] == "reset" {
             resets += 1;
             continue;

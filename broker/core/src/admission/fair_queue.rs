@@ -24,18 +24,14 @@ impl<S: Ord + Clone, T> FairQueue<S, T> {
     }
 
     /// Begin the item before you call this again. A sender that may not go keeps its place.
-    pub(super) fn pop_if(&mut self, has_room: bool, may_go: impl Fn(&S) -> bool) -> Option<T> {
+    pub(super) fn pop_if(&mut self, has_room: bool, may_go: impl Fn(&T) -> bool) -> Option<T> {
         let mut place = 0;
         loop {
-            let sender = self.turns.get(place)?;
-            if self.by_sender.get(sender)?.is_empty() {
-                self.by_sender.remove(&self.turns.remove(place)?);
-            } else if !has_room {
-                return None;
-            } else if may_go(sender) {
-                break;
-            } else {
-                place += 1;
+            match self.by_sender.get(self.turns.get(place)?)?.front() {
+                None => _ = self.by_sender.remove(&self.turns.remove(place)?),
+                Some(_) if !has_room => return None,
+                Some(item) if may_go(item) => break,
+                Some(_) => place += 1,
             }
         }
         let sender = self.turns.remove(place)?;

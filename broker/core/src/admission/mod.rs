@@ -27,7 +27,7 @@ use posthorn_types::message::outcome::Reached;
 use posthorn_types::message::topic::TopicId;
 
 use crate::admission::fair_queue::FairQueue;
-use crate::admission::link_share::LinkShare;
+use crate::admission::link_share::{Account, LinkShare};
 use crate::admission::window::{PublishWindow, WINDOW, cost};
 
 /// How long a call of a backend waits for room. It begins again after a stall, in which no sender has had a turn.
@@ -185,7 +185,7 @@ impl<T> Admission<T> {
         let Some(api) = self.apis.get_mut(name) else { return Step::Done };
         api.beginning = None;
         let links = if api.spanning.has_senders() { node.room(name) } else { Room::Unlimited };
-        if !api.share.has_room(now, links) || !api.share.takes_clients(links) {
+        if !api.share.has_room(now, links) || !api.share.takes(None, links) {
             api.links_full_at = now;
             if now > api.links_used_at + STALL_MIN {
                 api.stalled_at = now;
@@ -293,9 +293,8 @@ impl<T> Api<T> {
         let links_have_room = self.share.has_room(now, links);
         let spanning_is_next = self.spanning.has_senders() && window_has_room && links_have_room;
         let gets_window = window_has_room && !self.local.has_senders() && !spanning_is_next;
-        let gets_links = links_have_room
-            && !spanning_is_next
-            && (!offer.is_of_client() || self.share.takes_clients(links));
+        let gets_links =
+            links_have_room && !spanning_is_next && self.share.takes(offer.account(), links);
         (cost.is_none() || gets_window)
             && (!spans || gets_links)
             && self.queue_of(offer).of(&offer.sender()).is_none()
@@ -324,9 +323,9 @@ impl<T> Api<T> {
             if self.is_turn_of_local {
                 return self.local.pop_if(has_room, |_| true);
             }
-            let takes_clients = self.share.takes_clients(links);
-            let may_go = |sender: &Sender| takes_clients || matches!(sender, Sender::Backends(_));
-            self.spanning.pop_if(has_room && self.share.has_room(now, links), may_go)
+            let has_room = has_room && self.share.has_room(now, links);
+            let may_go = |offer: &Offer<T>| self.share.takes(offer.account(), links);
+            self.spanning.pop_if(has_room, may_go)
         })
     }
 
@@ -343,8 +342,8 @@ impl<T> Api<T> {
             self.share.charge(now, ticket, bytes);
             self.links_used_at = now;
         }
-        if let Some(bytes) = link_bytes.filter(|_| offer.is_of_client()) {
-            self.share.charge_client(ticket, bytes);
+        if let Some(bytes) = link_bytes.filter(|_| progress == Progress::Accepted) {
+            self.share.expect_answer(ticket, offer.account(), bytes);
         }
         let is_charged = cost.is_some();
         let waits_since =
@@ -402,8 +401,8 @@ impl<T> Api<T> {
 }
 
 impl<T> Offer<T> {
-    fn is_of_client(&self) -> bool {
-        matches!(self.origin, Origin::Client { .. })
+    fn account(&self) -> Account {
+        (!matches!(self.origin, Origin::Client { .. })).then_some(self.topic)
     }
 
     fn sender(&self) -> Sender {

@@ -181,3 +181,11 @@ fn a_delayed_publish_returns_its_room_in_the_window() {
     scene.admission.on_delayed(now, "api", permit);
     assert_eq!(scene.pass(SECOND / 4, Room::Unlimited), "b");
 }
+
+#[test]
+fn a_topic_without_answers_is_rejected_although_its_link_is_free() {
+    let free = Room::Free { window: 1000 };
+    let mut scene = Scene::with(free);
+    ["a1", "a2", "b"].into_iter().for_each(|name| scene.call(name, Some(1 << 20)));
+    assert_eq!([(); 2].map(|()| scene.pass(SECOND, free)), ["a1, b", "a2 LinkFull"]);
+}

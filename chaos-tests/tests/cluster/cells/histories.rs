@@ -101,6 +101,19 @@ async fn messages_that_arrive_after_the_end_leave_one_gap_and_a_readable_history
     assert_eq!(scene.call(1, "ReadHistory", json!({})).await.body["hasMore"], false);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cell_that_has_lost_its_history_gets_no_old_messages_through_a_third() {
+    let mut scene = Scene::start(3, "log").await;
+    scene.publish(0, &["old"]).await;
+    scene.list(0, false).await;
+    scene.cells[1].take(0).kill().await;
+    scene.cells.bring_up(&[1]).await;
+    let claims = json!({ "webpubsub.group": ["log"] });
+    scene.reader = HubClient::with_claims(&scene.cells[1], 0, &claims).await;
+    scene.call(2, "Publish", json!({ "text": "new" })).await;
+    scene.expect(&["new"]).await;
+}
+
 impl Scene {
     async fn start(count: usize, group: &'static str) -> Scene {
         let cells = Cells::start(count, Distance::Near, || Cluster::of(1).apis(APIS)).await;

@@ -171,7 +171,7 @@ impl<H: Host> CatchUp<H> {
 
     /// Tells the history that a cell has this entry, and so all earlier ones. If that fails, a copy finds it out.
     pub(crate) fn confirm(&self, cell: CellId, topic: Topic, id: EntryId) {
-        let holdings = Holdings { cell: cell.number(), newest: vec![id], page_bytes: 0 };
+        let holdings = Holdings { cell: cell.number(), newest: vec![id], ..Holdings::default() };
         let exchange = Exchange { holdings: Some(holdings), ..Exchange::default() };
         self.exchange_here(topic, exchange, self.host.now(), drop);
     }

@@ -58,6 +58,11 @@ pub(crate) fn with_stamp(stamp: Stamp, body: &[u8]) -> Bytes {
     [&stamp, body].concat().into()
 }
 
+pub(crate) fn without_stamp(body: &[u8]) -> &[u8] {
+    let [STAMP_TAG, length, rest @ ..] = body else { return body };
+    rest.get(usize::from(*length)..).unwrap_or_default()
+}
+
 /// The first [`STAMP_BYTES_MAX`] bytes of the body are enough.
 pub(crate) fn stamp_of(body: &[u8]) -> Option<Stamp> {
     let [STAMP_TAG, rest @ ..] = &body[..body.len().min(STAMP_BYTES_MAX)] else { return None };

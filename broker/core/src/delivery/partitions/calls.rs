@@ -109,10 +109,9 @@ impl Writer<'_> {
         }
         reply.exchange = Some(Box::new(match &step.holdings {
             Some(holdings) => exchange::export(history, here, holdings),
-            None => Exchange {
-                holdings: Some(history.origins.holdings(here.cell)),
-                ..Exchange::default()
-            },
+            None => {
+                Exchange { holdings: Some(history.origins.holdings(here)), ..Exchange::default() }
+            }
         }));
     }
 

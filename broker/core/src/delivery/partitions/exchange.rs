@@ -6,12 +6,14 @@ use crate::delivery::history::entry;
 use crate::delivery::partitions::histories::History;
 use crate::delivery::partitions::origins::{Here, Place, is_cell};
 use crate::delivery::peers::rpc::{
-    Entry, Exchange, Extent, Holdings, Reply, Shipment, Stamp, Verdict,
+    Entry, Exchange, Extent, Holdings, Origin, Reply, Shipment, Stamp, Verdict,
 };
 
 /// The entries that one page looks at, and those that it has.
 const VISITED_MAX: u64 = 16 * 1024;
 const ENTRIES_MAX: usize = 1024;
+/// Two cells count their whole seconds from different moments.
+const AGE_MARGIN_S: u32 = 2;
 
 /// Appends one shipment.
 pub(super) struct Import<'i> {
@@ -48,8 +50,12 @@ pub(super) fn export(history: &mut History, here: &Here<'_>, holdings: &Holdings
     let mut entries = Vec::new();
     let mut bytes = 0;
     for offset in first + 1..=history.last.min(first + VISITED_MAX) {
+        let age_s = here.now.saturating_sub(history.stored_at(offset));
+        let precedes_loss = holdings.lost_s.is_some_and(|lost_s| lost_s <= age_s + AGE_MARGIN_S);
         let lacked = history.stamp(offset).filter(|stamp| match stamp.id.cell {
             cell if cell == here.cell => stamp.id.number > target.confirmed,
+            // Only its own cell knows whether the lost history had it.
+            cell if precedes_loss && theirs.get(cell).newest.sequence == 0 => false,
             cell => cell != holdings.cell && theirs.place_of(*stamp) == Place::Next,
         });
         if let Some(stamp) = lacked {
@@ -98,23 +104,33 @@ impl Import<'_> {
     }
 
     fn append_one(&mut self, shipment: &Shipment, entry: &Entry) -> Result<u64, Verdict> {
-        let body = entry.body.clone().unwrap_or_default();
+        let mut body = entry.body.clone().unwrap_or_default();
         let stamp @ Stamp { id, .. } = entry::stamp_of(&body).ok_or(Verdict::Refused)?;
         // A caller may have repeated the publish in another cell.
         let found = self.history.find(entry.key);
         let same = found.filter(|offset| self.history.may_have(*offset, &body));
         let is_page = shipment.extent.is_some();
+        let mut previous = stamp.previous;
         match self.history.origins.place_of(stamp) {
             Place::Known if is_page => return Ok(0),
             Place::Known => return Ok(same.unwrap_or(0)),
             Place::Early if id.cell != shipment.newest.id.cell => return Ok(0),
             Place::Early if is_page && !shipment.is_pulled => self.add_gap(),
             Place::Early => return Err(Verdict::Early),
-            Place::Next => (),
+            // The stored stamps must form a chain, or this cell could not pass their entries on.
+            Place::Next => {
+                let Origin { newest, repeated_after, .. } = self.history.origins.get(id.cell);
+                previous = repeated_after.filter(|_| previous == newest.number).unwrap_or(previous);
+            }
         }
         self.history.origins.advance(id);
         if let Some(offset) = same {
+            let repeated_after = self.history.stamp(offset).map(|_| previous);
+            self.history.origins.get_mut(id.cell).repeated_after = repeated_after;
             return Ok(offset);
+        }
+        if previous != stamp.previous {
+            body = entry::with_stamp(Stamp { id, previous }, entry::without_stamp(&body));
         }
         if self.history.has_ended {
             // The caller of a forwarded entry still waits, and learns that the end came first.

@@ -43,7 +43,6 @@ use crate::delivery::partitions::empty::{EmptyHistories, Review};
 use crate::delivery::partitions::histories::{HistorySize, Scan};
 use crate::delivery::partitions::partition::{Partition, Role};
 use crate::delivery::peers::Peers;
-use crate::delivery::peers::rpc::Verdict;
 use crate::delivery::publish::Publisher;
 use crate::delivery::settings::Settings;
 
@@ -101,8 +100,8 @@ impl<H: Host> Partitions<H> {
         self.reconcile_all(REBALANCED_MAX);
         let now = self.seconds();
         for partition in &self.partitions {
-            let late = partition.lock().overtakers.take_late(now);
-            late.into_iter().for_each(|call| (call.then)(Verdict::Early.into()));
+            let (calls, verdict) = partition.lock().review_overtakers(now);
+            calls.into_iter().for_each(|call| (call.then)(verdict.into()));
         }
         self.budgets.set_shares(&self.host.history_shares());
         if !self.is_reviewing.swap(true, Ordering::AcqRel) {

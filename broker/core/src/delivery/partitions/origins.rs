@@ -75,7 +75,7 @@ impl Origins {
         Shipment {
             newest: Stamp { id, previous: 0 },
             confirmed: confirmed.map(|origin| (origin.newest.cell, origin.confirmed)).collect(),
-            lost_s: here.sequence.state(here.now).and_then(|state| state.lost_s),
+            lost_s: here.lost_s(),
             ..Shipment::default()
         }
     }
@@ -83,7 +83,7 @@ impl Origins {
     /// Call this before the entries of a shipment. True if its cell may have lost entries that this history's readers are owed.
     pub(super) fn meet(&mut self, own_cell: u32, age_s: u32, shipment: &Shipment) -> bool {
         let theirs = shipment.newest.id;
-        let Origin { newest: known, is_met, .. } = self.get_mut(theirs.cell);
+        let Origin { newest: known, is_met, repeated_after, .. } = self.get_mut(theirs.cell);
         // A cell that never publishes to the history must not cost it a gap.
         if known.number == 0 && theirs.number == 0 {
             return false;
@@ -95,6 +95,7 @@ impl Origins {
         let is_gap = known.number > 0 && (is_replaced || known.number < confirmed)
             || is_first && shipment.lost_s.is_some_and(|lost_s| lost_s <= age_s);
         known.number = if is_replaced { confirmed } else { confirmed.max(known.number) };
+        repeated_after.take_if(|_| is_gap);
         known.sequence = theirs.sequence;
         is_gap
     }
@@ -129,11 +130,12 @@ impl Origins {
         let origin = self.get_mut(id.cell);
         origin.newest = id;
         origin.is_news = true;
+        origin.repeated_after = None;
     }
 
-    pub(super) fn holdings(&self, own_cell: u32) -> Holdings {
+    pub(super) fn holdings(&self, here: &Here<'_>) -> Holdings {
         let newest = self.0.iter().map(|origin| origin.newest).collect();
-        Holdings { cell: own_cell, newest, page_bytes: 0 }
+        Holdings { cell: here.cell, newest, page_bytes: 0, lost_s: here.lost_s() }
     }
 
     /// Takes the holdings of another cell as a confirmation. Returns that cell's origins.
@@ -185,6 +187,12 @@ impl Origins {
 
     pub(super) fn memory(&self) -> usize {
         self.0.capacity() * size_of::<Origin>()
+    }
+}
+
+impl Here<'_> {
+    fn lost_s(&self) -> Option<u32> {
+        self.sequence.state(self.now)?.lost_s
     }
 }
 

@@ -1,6 +1,7 @@
 //! Holds forwarded entries that have overtaken earlier ones, until these arrive.
 //!
-//! Each node of another cell has its own link, so that is usual for a busy history. Their senders limit the bytes.
+//! Each node of another cell has its own link, so that is usual for a busy history. A rejected entry crosses the link again, so
+//! entries stay while their history makes progress. Their senders limit the bytes.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +11,24 @@ use crate::delivery::host::BoxThen;
 use crate::delivery::peers::rpc::{Call, EntryId, Reply};
 
 const WAITING_MAX: usize = 16 * 1024;
-/// Afterwards the sender copies the earlier entries.
-const WAIT_MAX_S: u32 = 2;
+/// The other primary copies missing entries before this. If it has no link, the node that forwards must do so.
+const STALL_MAX_S: u32 = 5;
+/// By then, a call has been repeated or given up.
+const AGE_MAX_S: u32 = 15;
 
-/// By topic, cell and number.
 #[derive(Default)]
-pub(super) struct Overtakers(BTreeMap<(Topic, u32, u64), Overtaker>);
+pub(super) struct Overtakers {
+    /// By topic and cell.
+    queues: BTreeMap<(Topic, u32), Queue>,
+    len: usize,
+}
+
+struct Queue {
+    by_number: BTreeMap<u64, Overtaker>,
+    /// The newest number that the history has of that cell, and since when.
+    newest: Option<u64>,
+    progress_at: u32,
+}
 
 pub(super) struct Overtaker {
     pub(super) since: u32,
@@ -31,10 +44,14 @@ impl Overtakers {
         id: EntryId,
         call: Overtaker,
     ) -> Option<Overtaker> {
-        if self.0.len() >= WAITING_MAX {
+        if self.len >= WAITING_MAX {
             return Some(call);
         }
-        self.0.insert((topic.clone(), id.cell, id.number), call)
+        let new = Queue { by_number: BTreeMap::new(), newest: None, progress_at: call.since };
+        let queue = self.queues.entry((topic.clone(), id.cell)).or_insert(new);
+        let earlier = queue.by_number.insert(id.number, call);
+        self.len += usize::from(earlier.is_none());
+        earlier
     }
 
     /// Only the oldest entry of each cell can be the next.
@@ -43,23 +60,41 @@ impl Overtakers {
         topic: &Topic,
         is_ready: impl Fn(&Call) -> bool,
     ) -> Option<Overtaker> {
-        let mut cell = 0;
-        loop {
-            let mut rest = self.0.range((topic.clone(), cell, 0)..);
-            let (key, oldest) = rest.next().filter(|(key, _)| key.0 == *topic)?;
-            if is_ready(&oldest.call) {
-                return self.0.remove(&key.clone());
-            }
-            cell = key.1 + 1;
-        }
+        let queues = self.queues.range_mut((topic.clone(), 0)..=(topic.clone(), u32::MAX));
+        let mut oldest = queues.filter_map(|(_, queue)| queue.by_number.first_entry());
+        let ready = oldest.find(|entry| is_ready(&entry.get().call))?;
+        self.len -= 1;
+        Some(ready.remove())
     }
 
-    pub(super) fn take_late(&mut self, now: u32) -> Vec<Overtaker> {
-        let late = self.0.extract_if(.., |_, call| now >= call.since + WAIT_MAX_S);
-        late.map(|(_, call)| call).collect()
+    pub(super) fn take_late(
+        &mut self,
+        now: u32,
+        newest_of: impl Fn(&Topic, u32) -> u64,
+    ) -> Vec<Overtaker> {
+        let mut late = Vec::new();
+        self.queues.retain(|(topic, cell), queue| {
+            let newest = newest_of(topic, *cell);
+            if queue.newest.replace(newest).is_some_and(|before| before != newest) {
+                queue.progress_at = now;
+            }
+            let is_stalled = now >= queue.progress_at + STALL_MAX_S;
+            let is_late =
+                |_: &u64, call: &mut Overtaker| is_stalled || now >= call.since + AGE_MAX_S;
+            late.extend(queue.by_number.extract_if(.., is_late).map(|(_, call)| call));
+            !queue.by_number.is_empty()
+        });
+        self.len -= late.len();
+        late
+    }
+
+    /// This node is no longer their primary.
+    pub(super) fn take_all(&mut self) -> Vec<Overtaker> {
+        let queues = std::mem::take(self).queues.into_values();
+        queues.flat_map(|queue| queue.by_number.into_values()).collect()
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.len
     }
 }

@@ -11,7 +11,7 @@ use posthorn_types::message::topic::Topic;
 use crate::delivery::host::BoxThen;
 use crate::delivery::partitions::histories::Store;
 use crate::delivery::partitions::origins::Sequence;
-use crate::delivery::partitions::overtakers::Overtakers;
+use crate::delivery::partitions::overtakers::{Overtaker, Overtakers};
 use crate::delivery::peers::rpc::{Part, Record, SequenceState, Verdict};
 
 /// About this much is sent at once to a new standby.
@@ -114,6 +114,17 @@ impl Partition {
             }
         }
         released
+    }
+
+    /// The forwarded entries that wait no longer, and their answer.
+    pub(super) fn review_overtakers(&mut self, now: u32) -> (Vec<Overtaker>, Verdict) {
+        if self.role != Role::Primary {
+            return (self.overtakers.take_all(), Verdict::Refused);
+        }
+        let newest_of = |topic: &Topic, cell| {
+            self.store.get(topic).map_or(0, |history| history.origins.get(cell).newest.number)
+        };
+        (self.overtakers.take_late(now, newest_of), Verdict::Early)
     }
 
     /// Makes the records for a change of a history. Without a change, they only confirm the term.

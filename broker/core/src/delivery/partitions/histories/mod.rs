@@ -265,6 +265,10 @@ impl History {
         key_of(&self.slots, self.last, offset as u32)
     }
 
+    pub(super) fn stored_at(&self, offset: u64) -> u32 {
+        self.slots[self.slots.len() - 1 - (self.last - offset) as usize].at
+    }
+
     pub(super) fn stamp(&self, offset: u64) -> Option<Stamp> {
         let head = self.ring.range(self.byte_range(offset)?).take(entry::STAMP_BYTES_MAX);
         entry::stamp_of(&Vec::from_iter(head.copied()))
