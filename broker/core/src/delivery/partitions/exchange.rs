@@ -1,12 +1,14 @@
 //! Appends the entries of other cells to a history, and makes pages of those that they lack.
 
+use std::mem;
+
 use posthorn_session::histories::page::PAGE_BYTES_MAX;
 
 use crate::delivery::history::entry;
 use crate::delivery::partitions::histories::History;
 use crate::delivery::partitions::origins::{Here, Place, is_cell};
 use crate::delivery::peers::rpc::{
-    Entry, Exchange, Extent, Holdings, Origin, Reply, Shipment, Stamp, Verdict,
+    Entry, Exchange, Extent, Holdings, Reply, Shipment, Stamp, Verdict,
 };
 
 /// The entries that one page looks at, and those that it has.
@@ -44,7 +46,13 @@ pub(super) fn export(history: &mut History, here: &Here<'_>, holdings: &Holdings
     if holdings.page_bytes == 0 {
         return Exchange::default();
     }
-    let target = history.origins.get(holdings.cell);
+    let target = history.origins.get_mut(holdings.cell);
+    let held = holdings.newest.iter().fold(0, |sum, id| id.number.saturating_add(sum));
+    // Older holdings may lack the entries that link them to those after this offset.
+    if held < mem::replace(&mut target.held, held) {
+        target.passed = 0;
+    }
+    let target = *target;
     let first = target.passed.max(history.first());
     let mut extent = Extent { end: first, last: history.last, next_bytes: 0 };
     let mut entries = Vec::new();
@@ -119,8 +127,8 @@ impl Import<'_> {
             Place::Early => return Err(Verdict::Early),
             // The stored stamps must form a chain, or this cell could not pass their entries on.
             Place::Next => {
-                let Origin { newest, repeated_after, .. } = self.history.origins.get(id.cell);
-                previous = repeated_after.filter(|_| previous == newest.number).unwrap_or(previous);
+                let repeated_after = self.history.origins.get(id.cell).repeated_after;
+                previous = previous.min(repeated_after.unwrap_or(previous));
             }
         }
         self.history.origins.advance(id);
