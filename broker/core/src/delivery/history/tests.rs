@@ -1,6 +1,7 @@
 //! Calls whose reply is lost.
 
 use super::*;
+use crate::delivery::peers::request::Lost;
 use crate::delivery::tests::*;
 
 #[test]

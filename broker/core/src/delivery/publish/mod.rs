@@ -436,6 +436,10 @@ impl<H: Host> Publisher<H> {
                 false => add(tally, Reached::unknown_node()),
             };
         }
+        // Its node may not know that yet, and would deliver to clients that have had their `$disconnect`.
+        if self.host.directory(|all| all.is_over(run)) {
+            return add(tally, Reached { is_incomplete: !is_publish, ..Reached::default() });
+        }
         let timeout = deadline.saturating_duration_since(self.host.now());
         if lease.serves_without_quorum && lease.is_paused() && is_publish {
             return self.send_without_quorum(run, broadcast, timeout.min(SILENCE_MAX), tally);

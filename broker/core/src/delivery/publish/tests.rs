@@ -135,3 +135,13 @@ fn round(reached: &[u64], missed: &[u64]) -> Reached {
     };
     Reached { accepted: reached.len() as u64, movable, ..Reached::default() }
 }
+
+#[test]
+fn a_busy_topic_sends_nothing_to_a_run_that_has_just_been_evicted() {
+    let node = node(&[HERE, OTHER]);
+    let (unsettled, _) = node.publisher.unsettled(group("room").id());
+    unsettled.lock().runs.insert(OTHER);
+    node.host.commit(&posthorn_cluster::directory::Command::Evict { run: OTHER });
+    node.publisher.broadcast(publish("room", "late"), node.host.deadline(), None, drop);
+    assert_eq!(node.host.sent(), [""; 0]);
+}
