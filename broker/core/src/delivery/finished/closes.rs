@@ -1,11 +1,12 @@
 //! Remembers that a backend has closed a connection for good, for a client that has missed the Close frame.
 //!
-//! The owner tells all current runs. A new run fetches the earlier closes from one that has them all.
+//! The owner tells all current runs. A new run fetches the earlier closes from one that has them all. So does a run after a pause,
+//! because a client may return before it has read what it was told meanwhile.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use posthorn_cluster::directory::VERSION_5;
 use posthorn_types::connection::CloseFrame;
@@ -13,10 +14,10 @@ use posthorn_types::hash::Sha256;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::sync::Mutex;
 
-use crate::delivery::host::Host;
+use crate::delivery::host::{Host, LeaseStatus};
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::rpc::{Close, Closes, Reply, Rpc, Verdict};
-use crate::delivery::settings::CHANGE_TIMEOUT;
+use crate::delivery::settings::{CHANGE_TIMEOUT, REVIEW_INTERVAL};
 
 /// The oldest is forgotten first.
 const KEPT_MAX: usize = 100_000;
@@ -55,6 +56,8 @@ struct Fetch {
     /// The last own run for which it has begun.
     run: Option<NodeRun>,
     in_progress: usize,
+    /// The last review with a lease.
+    active_at: Option<Instant>,
 }
 
 impl<H: Host> FinalCloses<H> {
@@ -113,11 +116,14 @@ impl<H: Host> FinalCloses<H> {
         }
     }
 
-    /// Begins to fetch if this node has a new run.
+    /// Begins to fetch if this node has a new run, or has paused.
     pub(crate) fn review(self: &Arc<Self>) {
-        let run = self.host.lease_status().run;
+        let LeaseStatus { run, is_held, .. } = self.host.lease_status();
+        let now = self.host.now();
         let mut fetch = self.fetch.lock();
-        if run.is_none() || mem::replace(&mut fetch.run, run) == run {
+        let has_paused = is_held
+            && fetch.active_at.replace(now).is_some_and(|at| now > at + 2 * REVIEW_INTERVAL);
+        if run.is_none() || mem::replace(&mut fetch.run, run) == run && !has_paused {
             return;
         }
         fetch.in_progress += 1;
@@ -176,4 +182,24 @@ impl Kept {
 
 fn hash(token: &str) -> u64 {
     Sha256::of(token.as_bytes()).0.first_chunk().copied().map_or(0, u64::from_le_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_cluster::directory::Command;
+
+    use super::*;
+    use crate::delivery::tests::*;
+
+    #[test]
+    fn a_node_that_has_paused_asks_before_it_denies_a_close() {
+        let node = node(&[HERE, OTHER]);
+        node.host.commit(&Command::Raise { version: VERSION_5 });
+        for _ in 0..2 {
+            assert_eq!(node.closes.get("token"), Err(StillFetching));
+            node.host.reply("rpc", rpc_reply(Verdict::Done));
+            assert_eq!(node.closes.get("token"), Ok(None));
+            node.host.pass_ms(3000);
+        }
+    }
 }
