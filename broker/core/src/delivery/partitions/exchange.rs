@@ -62,8 +62,12 @@ pub(super) fn export(history: &mut History, here: &Here<'_>, holdings: &Holdings
         let precedes_loss = holdings.lost_s.is_some_and(|lost_s| lost_s <= age_s + AGE_MARGIN_S);
         let lacked = history.stamp(offset).filter(|stamp| match stamp.id.cell {
             cell if cell == here.cell => stamp.id.number > target.confirmed,
-            // Only its own cell knows whether the lost history had it.
-            cell if precedes_loss && theirs.get(cell).newest.sequence == 0 => false,
+            // After a loss on either side, only its own cell knows where the other must begin.
+            cell if theirs.get(cell).newest.sequence == 0
+                && (precedes_loss || history.origins.get(cell).has_lost) =>
+            {
+                false
+            }
             cell => cell != holdings.cell && theirs.place_of(*stamp) == Place::Next,
         });
         if let Some(stamp) = lacked {

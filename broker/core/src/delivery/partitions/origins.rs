@@ -83,7 +83,8 @@ impl Origins {
     /// Call this before the entries of a shipment. True if its cell may have lost entries that this history's readers are owed.
     pub(super) fn meet(&mut self, own_cell: u32, age_s: u32, shipment: &Shipment) -> bool {
         let theirs = shipment.newest.id;
-        let Origin { newest: known, is_met, repeated_after, .. } = self.get_mut(theirs.cell);
+        let Origin { newest: known, is_met, repeated_after, has_lost, .. } =
+            self.get_mut(theirs.cell);
         // A cell that never publishes to the history must not cost it a gap.
         if known.number == 0 && theirs.number == 0 {
             return false;
@@ -96,6 +97,7 @@ impl Origins {
             || is_first && shipment.lost_s.is_some_and(|lost_s| lost_s <= age_s);
         known.number = if is_replaced { confirmed } else { confirmed.max(known.number) };
         repeated_after.take_if(|_| is_gap);
+        *has_lost |= is_gap;
         known.sequence = theirs.sequence;
         is_gap
     }
