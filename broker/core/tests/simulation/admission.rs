@@ -158,7 +158,7 @@ impl Overload {
             match self.admission.poll(self.now(), &self.links, API) {
                 Step::Begin(offer, permit) => self.begin(&offer, permit),
                 Step::Reject(offers, why) => {
-                    offers.iter().for_each(|own| self.decide(own, Err(why)))
+                    offers.iter().for_each(|own| self.decide(own, Err(why)));
                 }
                 Step::Wait => return,
                 Step::Done => self.is_polled = false,

@@ -54,5 +54,5 @@ async fn publish(cells: &Cells, cell: usize, text: &str, absent_cells: Option<u3
         let mut node = GroupServiceClient::new(cells.channel(cell, 0));
         node.publish(authorized(TOKEN, request.clone())).await.ok()
     });
-    assert_eq!(response.await.into_inner().reached.unwrap().absent_cells, absent_cells);
+    assert_eq!(response.await.into_inner().reached.expect("a count").absent_cells, absent_cells);
 }
