@@ -52,8 +52,7 @@ fn bans_close_exactly_their_connections_for_a_quarter_of_all_seeds() {
     for seed in seeds.clone().filter(|seed| matches!(seed % 12, 0 | 1 | 5)) {
         let world = World::new(seed, is_shown);
         let scenario = Scenario { world, calls: Vec::new(), renamed: BTreeSet::new() };
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| scenario.run()));
-        confirmed += result.unwrap_or_else(|_| panic!("replay: cargo sim {seed}"));
+        confirmed += crate::run_scenario(seed, || scenario.run());
     }
     println!("{confirmed} bans have succeeded");
     assert!(confirmed >= seeds.count() / 12, "too few bans have succeeded");

@@ -40,6 +40,7 @@ mod watches;
 mod world;
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use coverage::Coverage;
 use parking_lot::Mutex;
@@ -49,6 +50,9 @@ use world::World;
 const SEEDS: u64 = 40;
 /// This many scenarios must contain each kind of event. `.ci/run simulation` runs them.
 const EVENTFUL_SEEDS: usize = 300;
+
+/// The first scenario that fails ends those of all threads and tests.
+static HAS_FAILED: AtomicBool = AtomicBool::new(false);
 
 #[test]
 fn invariants_hold_and_the_directory_matches_the_open_connections_for_all_seeds() {
@@ -70,21 +74,22 @@ fn invariants_hold_and_the_directory_matches_the_open_connections_for_all_seeds(
     }
 }
 
-/// Takes seeds until none is left. A failure removes the rest, so that all threads end.
+/// Takes seeds until none is left.
 fn simulate(waiting: &Mutex<Range<u64>>, is_shown: bool) -> Coverage {
     let mut coverage = Coverage::default();
     for seed in std::iter::from_fn(|| waiting.lock().next()) {
-        let scenario = std::panic::AssertUnwindSafe(|| World::new(seed, is_shown).run());
-        match std::panic::catch_unwind(scenario) {
-            Ok(of_this) => coverage.add(&of_this),
-            Err(panic) => {
-                *waiting.lock() = 0..0;
-                eprintln!("replay: cargo sim {seed}");
-                std::panic::resume_unwind(panic);
-            }
-        }
+        coverage.add(&run_scenario(seed, || World::new(seed, is_shown).run()));
     }
     coverage
+}
+
+fn run_scenario<T>(seed: u64, scenario: impl FnOnce() -> T) -> T {
+    assert!(!HAS_FAILED.load(Ordering::Relaxed), "another scenario has failed");
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(scenario)).unwrap_or_else(|panic| {
+        HAS_FAILED.store(true, Ordering::Relaxed);
+        eprintln!("replay: cargo sim {seed}");
+        std::panic::resume_unwind(panic)
+    })
 }
 
 /// The argument after `word`. The test harness takes both for parts of names of tests, and so runs the test with that word.
