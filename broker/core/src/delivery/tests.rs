@@ -41,6 +41,7 @@ pub(super) const RETENTION: Retention =
 pub(super) struct TestHost {
     start: Instant,
     pub(super) is_paused: AtomicBool,
+    pub(super) has_run: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -68,6 +69,7 @@ pub(super) fn node(runs: &[NodeRun]) -> Arc<Delivery<TestHost>> {
     let host = Arc::new(TestHost {
         start: Instant::now(),
         is_paused: false.into(),
+        has_run: true.into(),
         state: Mutex::default(),
     });
     host.commit(&directory::Command::Raise { version: VERSION_3 });
@@ -282,7 +284,8 @@ impl Host for TestHost {
 
     fn lease_status(&self) -> LeaseStatus {
         let is_held = !self.is_paused.load(Ordering::SeqCst);
-        LeaseStatus { run: Some(HERE), is_held, ..LeaseStatus::default() }
+        let run = self.has_run.load(Ordering::SeqCst).then_some(HERE);
+        LeaseStatus { run, is_held, ..LeaseStatus::default() }
     }
 
     fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> T {

@@ -72,8 +72,10 @@ impl<H: Host> FinalCloses<H> {
     }
 
     pub fn get(self: &Arc<Self>, token: &str) -> Result<Option<FinalClose>, StillFetching> {
+        // Without a run, this node is told nothing and cannot ask. Its replica may yet show that a connection has ended.
+        let has_run = self.host.lease_status().run.is_some();
         self.review();
-        let is_fetching = self.fetch.lock().in_progress > 0;
+        let is_fetching = !has_run || self.fetch.lock().in_progress > 0;
         match self.kept.lock().closes.get(&hash(token)) {
             None if is_fetching => Err(StillFetching),
             close => Ok(close.cloned()),
@@ -190,6 +192,13 @@ mod tests {
 
     use super::*;
     use crate::delivery::tests::*;
+
+    #[test]
+    fn a_node_that_has_not_joined_denies_no_close() {
+        let node = node(&[OTHER]);
+        node.host.has_run.store(false, std::sync::atomic::Ordering::SeqCst);
+        assert_eq!(node.closes.get("token"), Err(StillFetching));
+    }
 
     #[test]
     fn a_node_that_has_paused_asks_before_it_denies_a_close() {
