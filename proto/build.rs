@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "posthorn/v1/admin_service.proto",
         "posthorn/v1/ban_service.proto",
         "posthorn/v1/connection_service.proto",
+        "posthorn/v1/deployment_service.proto",
         "posthorn/v1/group_service.proto",
         "posthorn/v1/integration_service.proto",
         "posthorn/cluster/v1/cell.proto",
