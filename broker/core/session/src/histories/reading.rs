@@ -185,7 +185,8 @@ impl<R> Reading<'_, R> {
         if follow.start != asked.start || after_key != asked.after_key.as_ref() {
             return Next::Read;
         }
-        let mut progress = Progress { start: follow.start, sweep: follow.sweep.take() };
+        let closed_at = if self.queues.is_closed_by_backend { follow.newest } else { None };
+        let mut progress = Progress { start: follow.start, sweep: follow.sweep.take(), closed_at };
         let queued = progress.on_page(page, values, |start, item| {
             self.follow(id).ok_or(DeliverError::Gone)?.start = start;
             match item {

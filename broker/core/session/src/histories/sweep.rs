@@ -8,6 +8,7 @@
 //! * Later pages may have newer values than that position. Published messages could take the client back from these, so it
 //!   gets none until a sweep ends at the history's newest position.
 //! * If the history does not know all removals since the position, the sweep is a *snapshot*: `reset` and all values.
+//! * A client that a backend has closed gets no value from after the close. A sweep that leaves one out has no `synced`.
 
 use std::sync::Arc;
 
@@ -21,6 +22,7 @@ use crate::histories::page::{Page, PageOfValues};
 pub(crate) struct Sweep {
     end: Position,
     is_snapshot: bool,
+    has_omitted: bool,
     /// The last key that is done.
     pub(crate) after_key: Option<Arc<str>>,
 }
@@ -36,6 +38,8 @@ pub(crate) enum Item {
 pub(crate) struct Progress {
     pub(crate) start: Start,
     pub(crate) sweep: Option<Box<Sweep>>,
+    /// The newest position when a backend closed the connection.
+    pub(crate) closed_at: Option<Position>,
 }
 
 impl Progress {
@@ -60,18 +64,28 @@ impl Progress {
             self.start = Start::After(position);
             queue(self.start, Item::Notice(Notice::Snapshot { position, reason: "snapshot" }))?;
         }
-        let new = || Box::new(Sweep { end, is_snapshot, after_key: None });
+        let new = || Box::new(Sweep { end, is_snapshot, has_omitted: false, after_key: None });
         let sweep = self.sweep.get_or_insert_with(new);
+        let closed_at = self.closed_at.filter(|own| own.epoch == end.epoch);
         for (index, (post, _)) in page.messages.iter().enumerate() {
-            queue(self.start, Item::Value(index))?;
+            let offset = values.offsets.get(index).copied().unwrap_or_default();
+            if let Some(last) = closed_at.filter(|last| last.offset < offset) {
+                sweep.end = sweep.end.min(last);
+                sweep.has_omitted = true;
+            } else {
+                queue(self.start, Item::Value(index))?;
+            }
             sweep.after_key = post.body.key().map(|key| key.name.clone());
         }
         if values.next.is_some() {
             sweep.after_key.clone_from(&values.next);
             return Ok(());
         }
-        queue(self.start, Item::Notice(Notice::Synced { position: sweep.end }))?;
-        *self = Progress { start: Start::After(sweep.end), sweep: None };
+        if !sweep.has_omitted {
+            queue(self.start, Item::Notice(Notice::Synced { position: sweep.end }))?;
+        }
+        self.start = Start::After(sweep.end);
+        self.sweep = None;
         Ok(())
     }
 }

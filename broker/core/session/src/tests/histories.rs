@@ -8,7 +8,7 @@ use posthorn_types::message::topic::{Audience, Topic, TopicId};
 
 use super::*;
 use crate::encodings::envelope::Envelope;
-use crate::histories::page::{Next, Page, PageRead};
+use crate::histories::page::{Next, Page, PageOfValues, PageRead};
 use crate::profile::ConnectOptions;
 
 struct Member {
@@ -72,6 +72,21 @@ fn a_close_follows_the_messages_before_it_or_says_that_they_are_missing() {
         member.take();
         assert_eq!(member.session.close_frame(&normal).unwrap().code, code);
     }
+}
+
+#[test]
+fn a_closed_client_gets_no_value_from_after_its_close() {
+    let options = ConnectOptions { encoding: Some(&Envelope::Event), replay: Replay::default() };
+    let mut member = Member::join(options);
+    member.sweep(&[1]);
+    member.take();
+    member.publish(3);
+    let frame = Arc::new(CloseFrame { code: 4001, reason: "".into() });
+    member.session.close(member.now, CloseCause::ByBackend(frame), &mut Effects::default());
+    assert_eq!(member.sweep(&[2, 3, 4]), Next::Stop);
+    let sent = member.take().concat();
+    let parts = ["value-2", "value-3", "value-4", "synced"];
+    assert_eq!(parts.map(|part| sent.contains(part)), [true, true, false, false], "{sent}");
 }
 
 #[test]
@@ -148,6 +163,27 @@ impl Member {
             messages: messages.collect(),
             values: None,
         };
+        self.read(asked, &page)
+    }
+
+    /// Reads one page with the values at these offsets. The last one is the newest.
+    fn sweep(&mut self, offsets: &[u64]) -> Next {
+        let asked = self.begin_read();
+        let last = *offsets.last().unwrap();
+        let value = |offset: &u64| Content::new(DataType::Text, format!("value-{offset}"));
+        let posts = offsets.iter().map(|offset| Post::from(Body::Typed(value(offset))));
+        let page = Page {
+            from: self.at(last),
+            last,
+            has_ended: false,
+            gap: None,
+            messages: posts.map(|post| (post, BTreeSet::new())).collect(),
+            values: Some(PageOfValues { is_snapshot: false, next: None, offsets: offsets.into() }),
+        };
+        self.read(asked, &page)
+    }
+
+    fn read(&mut self, asked: Start, page: &Page) -> Next {
         let posts = page.messages.iter().map(|(post, _)| post);
         let outgoing: Vec<_> =
             posts.map(|post| Outgoing::for_topic(post, &self.topic, None)).collect();
@@ -155,7 +191,7 @@ impl Member {
             connection: info().connection,
             topic: &self.topic,
             asked: &asked.into(),
-            page: &page,
+            page,
             outgoing: &outgoing,
         };
         self.session.on_page(self.now, read, &|_, _| None, &mut Effects::default()).0

@@ -270,6 +270,7 @@ fn read(history: &History, call: &Call, reply: &mut Reply) {
             values.page(since, call.after_key.as_deref(), Room { values: count, bytes });
         reply.bodies = page.iter().map(|value| value.body.clone()).collect();
         reply.versions = page.iter().map(|value| value.version).collect();
+        reply.offsets = page.iter().map(|value| value.offset).collect();
         reply.next_key = next_key;
         return;
     }
