@@ -33,6 +33,10 @@ impl<R> Session<R> {
 
     /// Messages of a topic may have been missed. True if a reader must be started.
     pub fn on_doubt(&mut self, topic: TopicId) -> bool {
+        // The close has asked the history already. Another read would bring later messages.
+        if self.queues.is_closed_by_backend {
+            return false;
+        }
         let Some(follow) = self.follow_mut(topic) else { return false };
         follow.miss(Position::unknown(topic));
         follow.ask_for_reader()

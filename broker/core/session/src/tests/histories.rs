@@ -64,6 +64,8 @@ fn a_close_follows_the_messages_before_it_or_says_that_they_are_missing() {
         member.publish(3);
         let cause = CloseCause::ByBackend(normal.clone());
         member.session.close(member.now, cause.clone(), &mut Effects::default());
+        // The history gets another primary.
+        member.session.on_doubt(member.topic.id());
         assert_eq!(member.take(), [""; 0]);
         assert_eq!(member.session.close_frame(&normal), None);
         let asked = member.begin_read();
