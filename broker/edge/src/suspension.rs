@@ -39,7 +39,7 @@ pub(super) async fn wait(mut guard: ConnectionGuard, mut stage_permit: Option<Co
         if guard.gateway.is_leaving() {
             match guard.gateway.clients.hand_over(&guard.handle).await {
                 true => guard.machine.close(Instant::now(), CloseCause::Moved),
-                false => guard.machine.end_absence(),
+                false => give_up(&mut guard),
             }
             continue;
         }
@@ -66,6 +66,15 @@ pub(super) async fn wait(mut guard: ConnectionGuard, mut stage_permit: Option<Co
             }
         }
     }
+}
+
+/// Ends a connection that cannot move. If it was closed meanwhile, `$disconnect` gets that cause.
+fn give_up(guard: &mut ConnectionGuard) {
+    let requested = guard.handle.with(|session, _| session.take_close_request());
+    if let Some(cause) = requested.filter(|cause| !cause.is_recoverable()) {
+        guard.machine.close(Instant::now(), cause);
+    }
+    guard.machine.end_absence();
 }
 
 async fn next_event(guard: &ConnectionGuard) -> Event {
