@@ -175,12 +175,25 @@ fn may_end(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool 
                 || groups.iter().any(|group| is_cut_short(facts, connection, group, at))
         }
         Some(1008) if connection.is_reliable() => {
-            may_overflow(facts, connection, at) || may_fail(facts, connection, alive)
+            may_overflow(facts, connection, at)
+                || may_fail(facts, connection, alive)
+                || is_close_interrupted(facts, connection)
         }
         Some(1012) => may_fail(facts, connection, alive),
         None => is_closed_in_fault || may_fail(facts, connection, alive),
         Some(_) => false,
     }
+}
+
+/// Whether a node has crashed during a close that has never succeeded. It may have ended the
+/// second copy, and not yet have told the others of the close code.
+fn is_close_interrupted(facts: &Facts<'_>, connection: &Connection<'_>) -> bool {
+    connection.closes.iter().map(|name| &facts.calls[name]).any(|close| {
+        let mut faults = facts.causes.around(close.name, close.ended);
+        close.reply.outcome == Outcome::Unknown
+            && faults
+                .any(|one| matches!(one.effect, Some(Effect::Crash(_))) && one.began > close.name)
+    })
 }
 
 /// The table of the events that each kind of client survives.

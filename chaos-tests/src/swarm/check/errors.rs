@@ -4,10 +4,10 @@ use super::Findings;
 use super::connections::is_banned;
 use super::facts::{CallFacts, Connection, Facts};
 use crate::swarm::history::{
-    Effect, Event, Failure, NEVER, Operation, SECOND, Seen, TIMEOUT, Target, Time,
+    Effect, Event, Failure, NEVER, Operation, SECOND, Seen, TIMEOUT, Target, Time, micros,
 };
 use crate::swarm::plan::Feature;
-use crate::swarm::workload::{BLOCK_S, UNWELCOME};
+use crate::swarm::workload::{BLOCK_S, MESSAGE_ATTEMPT_MAX, UNWELCOME};
 
 /// A caller that gives up earlier has only met a slow machine.
 const ANSWER_MAX: Time = 5 * SECOND;
@@ -20,7 +20,13 @@ pub(super) fn calls(facts: &Facts<'_>, findings: &mut Findings) {
                 findings.add("a call has failed without a cause", &[call.name, at]);
             }
         }
-        if call.reply.unknown_nodes > 0 && !may_be_unavailable(facts, call.name, call.ended) {
+        // A node names the missing ones just before the deadline, where others report a timeout.
+        let took = call.ended - call.failures.last().map_or(call.name, |(at, _)| *at);
+        let is_impatient = (micros(MESSAGE_ATTEMPT_MAX) * 9 / 10..ANSWER_MAX).contains(&took);
+        if call.reply.unknown_nodes > 0
+            && !is_impatient
+            && !may_be_unavailable(facts, call.name, call.ended)
+        {
             findings.add("a node has not answered without a cause", &[call.name]);
         }
         if call.reply.rejected > 0 && !facts.plan.has(Feature::SmallQueues) {
@@ -80,7 +86,10 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
         "CONNECTION_GONE" => true,
         "Forbidden" => match (&call.operation, connection) {
             (Operation::Remove(group), Some(own)) => {
-                own.membership.may_be_assigned(&Target::Group(group.clone()), began, at)
+                // A removal succeeds without an evicted node, which may not know of its end yet.
+                let failure = facts.causes.failure_of(own.login.node, began, at);
+                let since = failure.map_or(began, |fault| fault.began.min(began));
+                own.membership.may_be_assigned(&Target::Group(group.clone()), since, at)
             }
             _ => false,
         },

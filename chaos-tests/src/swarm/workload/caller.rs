@@ -14,7 +14,7 @@ use crate::swarm::history::{
 };
 use crate::swarm::plan::Feature;
 
-const MESSAGE_ATTEMPT_MAX: Duration = Duration::from_secs(2);
+pub const MESSAGE_ATTEMPT_MAX: Duration = Duration::from_secs(2);
 const CHANGE_ATTEMPT_MAX: Duration = Duration::from_secs(8);
 /// Shorter than the two minutes for which nodes keep an idempotency key.
 const CALL_MAX: Duration = Duration::from_secs(100);

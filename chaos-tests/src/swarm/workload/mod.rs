@@ -34,6 +34,7 @@ use tonic::transport::{Channel, Endpoint};
 use self::application::Application;
 pub use self::backend::UNWELCOME;
 use self::caller::Caller;
+pub use self::caller::MESSAGE_ATTEMPT_MAX;
 use self::client::Client;
 use super::check::{Violation, check};
 use super::config;
