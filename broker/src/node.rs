@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join3};
 use posthorn_api::{self as api, Admin, Api, EdgeCalls};
 use posthorn_base::descriptors::Shares;
 use posthorn_base::draining::Draining;
@@ -227,7 +227,8 @@ impl Node {
         let (serving, all) = (CancellationToken::new(), CancellationToken::new());
 
         let deployment = Deployment::new(config.clone());
-        let operator = operator(&deployment, &exporter, &started, &gateway, &fabric);
+        let operator =
+            operator(&deployment, &exporter, &started, &gateway, &fabric, self.reload_state);
         let metrics = gateway.metrics().clone();
         let authorizer = started.authorize(operator.clone(), gateway.peers.clone(), metrics);
         fabric.serve(authorizer.clone(), authorizer).map_err(NodeError::Fabric)?;
@@ -246,7 +247,7 @@ impl Node {
             gateway: gateway.clone(),
             callers: callers.clone(),
             edge: edge.clone(),
-            reload_state: self.reload_state,
+            serving: operator.deployer.serving().clone(),
             deployment,
         };
         let asking = serving.child_token();
@@ -362,18 +363,19 @@ fn operator(
     started: &Started,
     gateway: &Arc<Gateway>,
     fabric: &Fabric,
+    kept: ReloadState,
 ) -> Arc<Operator> {
     Operator::new(
         deployment.clone(),
         exporter.clone(),
-        started.consensus.clone(),
+        started,
         gateway.clone(),
         fabric.clone(),
-        started.service.clone(),
+        kept,
     )
 }
 
-/// Reloads the certificates and the configuration. `loaded` has the configuration's files at the start. Until `asking` is
+/// Reloads the certificates and the configuration, and follows the deployments. `loaded` has the configuration's files at the start. Until `asking` is
 /// cancelled, the node may lack APIs that the others serve, so new sockets wait.
 fn watch_files(
     (mut watched, loaded): (Vec<Watched>, Fingerprint),
@@ -384,11 +386,12 @@ fn watch_files(
 ) -> impl Future<Output = ()> + Send + use<> {
     let metrics = parts.gateway.metrics().clone();
     let reports = Reports { metrics, deployment: parts.deployment.clone() };
+    let serving = parts.serving.clone().run();
     let definitions = Arc::new(Definitions::new(parts));
     watched.push(Watched::since(definitions.clone(), loaded));
     let watching = watched.into_iter().map(|one| one.keep_fresh(hangups.clone(), reports.clone()));
     let following = follow_other_nodes(definitions, operator.clone(), asking.clone());
-    join(join_all(watching), following).map(drop)
+    join3(join_all(watching), following, serving).map(drop)
 }
 
 /// Serves the `@connections` API at the clients' listener. The node waits for `calls` when it stops.

@@ -1,4 +1,4 @@
-//! The audit log: one line for each call that closes, bans or administers.
+//! The audit log: one line for each call that closes, bans, deploys or administers.
 //!
 //! The line is written when its [`Audit`] is dropped. So it is there also if the caller leaves before the answer.
 //! A call that is rejected before its method runs gets its line from [`expect`].
@@ -22,16 +22,18 @@ const AUDIENCE_BYTES_MAX: usize = 2048;
 const REJECTED: &str = "rejected";
 
 /// The gRPC methods that create an [`Audit`].
-const METHODS: [&str; 11] = [
+const METHODS: [&str; 13] = [
     "BlockClients",
     "CloseConnections",
     "CreateClientToken",
     "DeleteConnection",
     "DeleteHistory",
+    "Deploy",
     "DrainNode",
     "GetDiagnostics",
     "LiftBan",
     "RemoveNode",
+    "RemoveStage",
     "RevokeTokens",
     "Tail",
 ];

@@ -9,12 +9,13 @@ pub(super) const CONNECTION_SERVICE: &str = "posthorn.v1.ConnectionService";
 pub(super) const GROUP_SERVICE: &str = "posthorn.v1.GroupService";
 pub(super) const ADMIN_SERVICE: &str = "posthorn.v1.AdminService";
 pub(super) const BAN_SERVICE: &str = "posthorn.v1.BanService";
+pub(super) const DEPLOYMENT_SERVICE: &str = "posthorn.v1.DeploymentService";
 /// Only for other cells, so neither reflection nor JSON calls know it.
 pub(super) const CELL_SERVICE: &str = "posthorn.cluster.v1.CellService";
 pub(super) const HEALTH_SERVICE: &str = "grpc.health.v1.Health";
 /// Posthorn's own services.
-pub(super) const SERVICES: [&str; 4] =
-    [CONNECTION_SERVICE, GROUP_SERVICE, ADMIN_SERVICE, BAN_SERVICE];
+pub(super) const SERVICES: [&str; 5] =
+    [CONNECTION_SERVICE, GROUP_SERVICE, ADMIN_SERVICE, BAN_SERVICE, DEPLOYMENT_SERVICE];
 
 /// They take two megabytes, and many nodes never need them.
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {

@@ -15,7 +15,9 @@ use posthorn_engine::gateway::Gateway;
 use posthorn_routing::auth::callers::{Caller, Denied};
 use tonic::Status;
 
-use crate::descriptors::{ADMIN_SERVICE, BAN_SERVICE, CONNECTION_SERVICE, service_of};
+use crate::descriptors::{
+    ADMIN_SERVICE, BAN_SERVICE, CONNECTION_SERVICE, DEPLOYMENT_SERVICE, service_of,
+};
 use crate::grpc_status::ApiError;
 use crate::request_sizes::RequestSizes;
 use crate::{audit, framing, legacy, queries};
@@ -69,7 +71,7 @@ impl Intake {
             authorize(caller, path)?;
             caller.take()?;
             // Backends that use up the account's limit must not lock an operator out.
-            if ![ADMIN_SERVICE, BAN_SERVICE].contains(&service_of(path)) {
+            if ![ADMIN_SERVICE, BAN_SERVICE, DEPLOYMENT_SERVICE].contains(&service_of(path)) {
                 self.gateway.calls.charge_call(caller)?;
             }
         }
@@ -89,6 +91,12 @@ fn authorize(caller: &Caller, path: &str) -> Result<(), Denied> {
         (ADMIN_SERVICE, _) => {
             return caller.scope(Verb::Inspect).map(drop).or(Err(Denied(Verb::Admin)));
         }
+        (DEPLOYMENT_SERVICE, "GetDeployment" | "ListDeployments")
+            if caller.scope(Verb::Inspect).is_ok() =>
+        {
+            return Ok(());
+        }
+        (DEPLOYMENT_SERVICE, _) => Verb::Deploy,
         (CONNECTION_SERVICE, "PostToConnection") => Verb::Post,
         (CONNECTION_SERVICE, "GetConnection") => Verb::Get,
         (CONNECTION_SERVICE, "ListConnections") => Verb::List,

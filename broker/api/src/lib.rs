@@ -16,6 +16,7 @@ mod checked;
 mod connect;
 mod connections;
 mod console;
+mod deployments;
 mod descriptors;
 mod edge_calls;
 mod fence_key;
@@ -72,6 +73,7 @@ use posthorn_proto::cluster::v1::cell_service_server::CellServiceServer;
 use posthorn_proto::v1::admin_service_server::AdminServiceServer;
 use posthorn_proto::v1::ban_service_server::BanServiceServer;
 use posthorn_proto::v1::connection_service_server::ConnectionServiceServer;
+use posthorn_proto::v1::deployment_service_server::DeploymentServiceServer;
 use posthorn_proto::v1::group_service_server::GroupServiceServer;
 use posthorn_routing::auth::callers::Callers;
 use posthorn_runtime::tls::ServerTls;
@@ -88,6 +90,7 @@ use crate::checked::Checks;
 use crate::connect::Connect;
 use crate::connections::Connections;
 use crate::console::Endpoints;
+use crate::deployments::Deployments;
 use crate::descriptors::{HEALTH_SERVICE, SERVICES};
 pub use crate::edge_calls::EdgeCalls;
 use crate::groups::Groups;
@@ -98,7 +101,7 @@ pub use crate::listener::Remote;
 use crate::listener::{HttpListener, Routes};
 use crate::management::Management;
 use crate::management::is_for_connections;
-use crate::request_sizes::{OTHER_REQUEST_BYTES_MAX, RequestSizes};
+use crate::request_sizes::{DEPLOY_REQUEST_BYTES_MAX, OTHER_REQUEST_BYTES_MAX, RequestSizes};
 use crate::shortcut::Shortcut;
 
 /// Protocols offered over TLS (ALPN).
@@ -207,6 +210,8 @@ fn services(
         .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
     let cells = CellServiceServer::new(CellLinks::new(gateway.clone(), settings))
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let deployments = DeploymentServiceServer::new(Deployments(operator.clone()))
+        .max_decoding_message_size(DEPLOY_REQUEST_BYTES_MAX);
     let administration = AdminServiceServer::new(Administration::new(operator, gateway, settings))
         .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
     let reflection = tonic_reflection::server::Builder::configure()
@@ -216,6 +221,7 @@ fn services(
         .with_service_name(SERVICES[1])
         .with_service_name(SERVICES[2])
         .with_service_name(SERVICES[3])
+        .with_service_name(SERVICES[4])
         .with_service_name(HEALTH_SERVICE)
         .build_v1();
     let reflection = match reflection {
@@ -241,6 +247,7 @@ fn services(
         .merge(checks.router_of(groups))
         .merge(checks.router_of(administration))
         .merge(checks.router_of(bans))
+        .merge(checks.router_of(deployments))
         .merge(checks.router_of(cells))
         .merge(reflection)
         .merge(alpha)

@@ -1,5 +1,6 @@
 //! The maximum size of each method's request, as protocol buffers.
 
+use posthorn_config::deployed::Document;
 use posthorn_config::node::ApiSettings;
 use posthorn_engine::cells::wire::MESSAGE_BYTES_MAX;
 
@@ -17,6 +18,9 @@ const EXCEPTIONS_BYTES_MAX: usize = 32 * 1024;
 const REQUEST_BYTES_BESIDE_PAYLOAD: usize = 4 * 1024;
 /// A batch may be this much larger than one publish.
 const BATCH_BYTES: usize = 1024 * 1024;
+/// YAML with comments is longer than the JSON whose size is limited.
+pub(super) const DEPLOY_REQUEST_BYTES_MAX: usize = 4 * Document::BYTES_MAX;
+const DEPLOY: &str = "/posthorn.v1.DeploymentService/Deploy";
 const BATCH: &str = "/posthorn.v1.GroupService/PublishBatch";
 
 #[derive(Clone, Copy)]
@@ -40,6 +44,7 @@ impl RequestSizes {
             CONNECTION_SERVICE => self.post,
             CELL_SERVICE => MESSAGE_BYTES_MAX,
             HEALTH_SERVICE => HEALTH_REQUEST_BYTES_MAX,
+            _ if path == DEPLOY => DEPLOY_REQUEST_BYTES_MAX,
             _ => OTHER_REQUEST_BYTES_MAX,
         }
     }

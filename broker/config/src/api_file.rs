@@ -13,6 +13,7 @@ use crate::api::{Api, ParseContext, RawApi};
 use crate::blanks::Blanks;
 use crate::domain::{self, Domain, RawDomainName};
 use crate::error::ConfigError;
+use crate::fence::Fence;
 use crate::findings::{ConfigErrors, Findings};
 use crate::reference::Reference;
 use crate::size::NodeSize;
@@ -80,8 +81,12 @@ impl ApiFile {
         let folder = path.parent().unwrap_or(Path::new(""));
         let validate = |(id, written): (&Arc<str>, &RawApi)| {
             let key = format!("apis.{id}");
-            let context =
-                ParseContext { folder, calls: size.calls(), findings: findings.at(path, &key) };
+            let context = ParseContext {
+                fence: Fence::File(folder),
+                pattern_bytes_max: usize::MAX,
+                calls: size.calls(),
+                findings: findings.at(path, &key),
+            };
             Arc::new(Api::validate(id.clone(), written, &context))
         };
         let file = ApiFile {

@@ -8,6 +8,7 @@ use serde::de::IgnoredAny;
 use crate::definitions::Definitions;
 use crate::error::ConfigError;
 use crate::findings::{ConfigErrors, Findings};
+use crate::grants::Grants;
 use crate::previous::Previous;
 use crate::selection::Selection;
 use crate::size::NodeSize;
@@ -76,7 +77,7 @@ fn check(
     let previous = Previous::default();
     let mut selection = Selection::new(&previous, NodeSize::default(), &findings);
     files.into_iter().for_each(|file| selection.add(file, instead.clone()));
-    let files = selection.finish(&[]).files;
+    let files = selection.finish(&[], &Grants::default()).files;
     shared_stages::warn(&files, None, &findings);
     if let Some(errors) = findings.tolerated() {
         return Err(errors);

@@ -95,12 +95,27 @@ impl Definitions {
     /// All sections, for people who must not learn any secret. Templates and stage variables are masked, too.
     pub fn without_secrets(&self) -> Value {
         let mut tree = self.tree.clone();
-        visit(&NODE, &mut tree, &|name, _, value| {
-            let texts = value.as_object_mut().filter(|_| FREE_TEXTS.contains(&name));
-            texts.into_iter().flat_map(Map::values_mut).for_each(|text| *text = "masked".into());
-        });
+        mask_free_texts(&mut tree);
         tree
     }
+}
+
+/// Masks the templates and stage variables in the tree of a file.
+pub fn mask_free_texts(tree: &mut Value) {
+    visit(&NODE, tree, &|name, _, value| {
+        let texts = value.as_object_mut().filter(|_| FREE_TEXTS.contains(&name));
+        texts.into_iter().flat_map(Map::values_mut).for_each(|text| *text = "masked".into());
+    });
+}
+
+/// Like [`tree_of`] for the document of a deployment. It reads no file.
+pub(super) fn tree_of_document(mut tree: Value) -> Value {
+    visit(&NODE, &mut tree, &|name, schema, value| {
+        if name != "schema_file" {
+            normalize(name, schema, value, Path::new(""));
+        }
+    });
+    tree
 }
 
 /// The values of a file that has just been read, without secrets and folders.
@@ -155,7 +170,10 @@ fn normalize(name: &str, schema: &Value, value: &mut Value, folder: &Path) {
         let text = source::text_of(&folder.join(file)).unwrap_or_default();
         let parsed = serde_json::from_str(&text).or_else(|_| crate::yaml::parse(&text));
         *value = parsed.unwrap_or_default();
-    } else if name.ends_with("_file") || name.ends_with("_files") || name == "destination" {
+    } else if name.ends_with("_file")
+        || name.ends_with("_files")
+        || matches!(name, "destination" | "secrets_folder")
+    {
         remove_folders(value);
     }
 }
@@ -168,7 +186,7 @@ fn remove_folders(paths: &mut Value) {
     }
 }
 
-fn digest_of(value: &Value) -> String {
+pub fn digest_of(value: &Value) -> String {
     let mut encoded = String::new();
     encode(value, &mut encoded);
     let mut digest = Sha256::of(encoded.as_bytes()).to_string();

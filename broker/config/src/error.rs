@@ -9,7 +9,7 @@ const SUMMARY_CHARACTERS_MAX: usize = 500;
 pub(super) const FREE_TEXTS: [&str; 4] =
     ["request_templates", "response_parameters", "response_templates", "stage_variables"];
 /// The YAML parser goes on with the key, without quotation marks.
-const DUPLICATE_KEY: &str = "duplicate mapping key: ";
+pub(super) const DUPLICATE_KEY: &str = "duplicate mapping key: ";
 
 /// An error or a warning. Its text is one line.
 #[derive(Debug, Clone)]

@@ -17,13 +17,14 @@ use crate::source;
 const FILE: &str = "definitions.json";
 
 /// The sections that take effect without a restart. Only these are loaded from the saved files.
-pub(super) const SECTIONS: [&str; 9] = [
+pub(super) const SECTIONS: [&str; 10] = [
     "account",
     "api_files",
     "api_keys",
     "apis",
     "aws",
     "default_api",
+    "deployed_apis",
     "domain_names",
     "principals",
     "usage_plans",
@@ -35,14 +36,18 @@ struct MainFile {
     api_files: Vec<PathBuf>,
 }
 
-/// Replaces the file atomically: a crash leaves either the old one or the new one.
 pub(super) fn keep(texts: &BTreeMap<&Path, &str>, data_dir: &Path) -> io::Result<()> {
-    let (file, new) = (data_dir.join(FILE), data_dir.join("definitions.new"));
-    let mut options = OpenOptions::new();
-    let mut written = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     // One file whose name is not UTF-8 must not prevent this for the others.
     let texts = texts.iter().filter_map(|(file, text)| Some((file.to_str()?, text)));
-    written.write_all(&serde_json::to_vec(&texts.collect::<BTreeMap<_, _>>())?)?;
+    replace(&data_dir.join(FILE), &serde_json::to_vec(&texts.collect::<BTreeMap<_, _>>())?)
+}
+
+/// Replaces a private file atomically: a crash leaves either the old one or the new one.
+pub(super) fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
+    let new = file.with_extension("new");
+    let mut options = OpenOptions::new();
+    let mut written = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    written.write_all(content)?;
     written.sync_all()?;
     fs::rename(new, file)
 }

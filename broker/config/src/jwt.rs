@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::http_uri;
 use crate::error::{Fault, parse_all};
+use crate::fence::Fence;
 use crate::findings::Scope;
 use crate::schema::Secret;
 use crate::source::text_of;
@@ -95,7 +96,7 @@ impl RawJwt {
     pub(super) fn validate(
         &self,
         place: &str,
-        folder: &Path,
+        fence: Fence<'_>,
         scopes: Vec<Box<str>>,
         findings: &Scope<'_>,
     ) -> Result<JwtSettings, Fault> {
@@ -128,7 +129,7 @@ impl RawJwt {
             required_claims: self.required_claims.clone(),
             algorithms: self.algorithms(place)?,
         };
-        let keys = self.keys(place, folder, &rules.algorithms, findings)?;
+        let keys = self.keys(place, fence, &rules.algorithms, findings)?;
         Ok(JwtSettings { keys, rules })
     }
 
@@ -145,7 +146,7 @@ impl RawJwt {
     fn keys(
         &self,
         place: &str,
-        folder: &Path,
+        fence: Fence<'_>,
         algorithms: &[Algorithm],
         findings: &Scope<'_>,
     ) -> Result<KeySource, Fault> {
@@ -160,17 +161,21 @@ impl RawJwt {
         let keys = match (jwks_uri, &files[..]) {
             (Some(uri), []) => {
                 let key = format!("{place}.jwks_uri");
-                let parsed = http_uri(uri).map_err(|rule| Fault::new(key, rule))?;
+                let parsed = http_uri(uri).map_err(|rule| Fault::new(&key, rule))?;
+                fence.check_backend(&key, &parsed)?;
                 KeySource::Uri(parsed)
             }
             (None, [(key, Some(file), format)]) => {
-                let path = folder.join(file);
+                let path = fence.secret(&format!("{place}.{key}"), file)?;
                 let fault = |rule| Fault::new(format!("{place}.{key}"), rule);
                 let keys = known.insert(read_keys(&path, *format).map_err(fault)?);
                 keys.weakness(algorithms).into_iter().for_each(|rule| findings.warn(fault(rule)));
                 KeySource::File(path, *format)
             }
             (None, []) => {
+                let remedy =
+                    "cannot let its issuer choose an address: set jwks_uri, or a file with keys";
+                fence.only_in_files(&format!("{place}.jwks_uri"), remedy)?;
                 let uri =
                     format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
                 let rule =

@@ -16,13 +16,16 @@ mod blanks;
 pub mod cell;
 mod check;
 pub mod definitions;
+pub mod deployed;
 mod domain;
 pub mod drain;
 pub mod effective;
 pub mod egress;
 mod error;
 mod fallback;
+mod fence;
 mod findings;
+pub mod grants;
 pub mod history;
 pub mod jwt;
 mod listing;
@@ -76,6 +79,7 @@ pub use crate::error::ConfigError;
 use crate::error::Fault;
 pub use crate::findings::ConfigErrors;
 use crate::findings::{Findings, Scope};
+use crate::grants::{Grant, Grants};
 use crate::history::HistorySettings;
 pub use crate::loader::Loaded;
 use crate::loader::Loader;
@@ -124,6 +128,7 @@ pub struct Config {
     pub account_throttle: Option<Throttle>,
     pub usage_plans: UsagePlans,
     pub apis: Vec<Arc<Api>>,
+    pub grants: Grants,
     /// Hosts and paths that lead to the stages of the APIs.
     pub addresses: Arc<Addresses>,
     pub definitions: Arc<Definitions>,
@@ -199,6 +204,9 @@ struct RawConfig {
     /// A node [accepts or rejects each file alone](deploying.md#share-a-cluster-between-teams).
     #[serde(default)]
     api_files: Vec<PathBuf>,
+    /// Grants for APIs that teams [deploy to the running cluster](deployments.md). Without one, nothing can be deployed.
+    #[serde(default)]
+    deployed_apis: BTreeMap<String, Grant>,
     /// ID of the API that owns the [short paths](clients.md#urls) of its stages, such as `/prod`. Without it, such a path
     /// works only while no other API has a stage of that name.
     default_api: Option<Arc<str>>,
@@ -226,7 +234,10 @@ impl RawConfig {
         size: NodeSize,
         previous: &Previous,
         findings: &Findings,
-    ) -> Selected {
+    ) -> (Selected, Grants) {
+        let folder = path.parent().unwrap_or(Path::new(""));
+        let grants =
+            Grants::validate(&self.deployed_apis, folder, &findings.at(path, "deployed_apis"));
         let own =
             RawApiFile { apis: take(&mut self.apis), domain_names: take(&mut self.domain_names) };
         let listed = listing::api_files(path, &self.api_files, previous, findings);
@@ -237,10 +248,11 @@ impl RawConfig {
         for file in listed {
             selection.add(file, Texts::default());
         }
-        let selected = selection.finish(&usage::references(&self.usage_plans));
+        let selected = selection.finish(&usage::references(&self.usage_plans), &grants);
         shared_stages::warn(&selected.files, self.default_api.as_deref(), findings);
         // A file that is left out may have the API.
         if let Some(id) = &self.default_api
+            && grants.of(id).is_none()
             && selected.served.left_out.is_empty()
             && selected.files.iter().flat_map(|file| &file.apis).all(|api| api.id != *id)
         {
@@ -248,7 +260,7 @@ impl RawConfig {
             findings.at(path, "").warn(Fault::new("default_api", rule));
             self.default_api = None;
         }
-        selected
+        (selected, grants)
     }
 }
 
@@ -333,6 +345,31 @@ impl Config {
         self.cell.as_ref().map(|cell| cell.id).unwrap_or_default()
     }
 
+    /// Whether no other machine can reach the API or the console.
+    pub fn has_only_local_callers(&self) -> bool {
+        self.api.listen.ip().is_loopback() && self.admin.listen.ip().is_loopback()
+    }
+
+    /// Whether a file defines an API, which then wins over deployments. Case does not count.
+    pub fn has_file_for(&self, api: &str) -> bool {
+        let missing = self.verdicts.missing_apis.iter().map(String::as_str);
+        self.apis.iter().map(|own| &*own.id).chain(missing).any(|id| id.eq_ignore_ascii_case(api))
+    }
+
+    fn check_anonymous_grants(&self, findings: &Scope<'_>) {
+        for grant in self.grants.all().filter(|grant| grant.allow_anonymous) {
+            let key = format!("deployed_apis.{}.allow_anonymous", grant.apis);
+            if !self.has_only_local_callers() {
+                findings.error(Fault::new(
+                    key,
+                    "needs loopback addresses in api.listen and admin.listen",
+                ));
+            } else if !self.api.allow_anonymous {
+                findings.warn(Fault::new(key, "has no effect without api.allow_anonymous"));
+            }
+        }
+    }
+
     /// Whether any client could connect to a hub.
     fn has_hubs(&self) -> bool {
         let mut stages = self.apis.iter().flat_map(|api| api.stages.values());
@@ -352,7 +389,7 @@ impl Config {
         source::warn_of_old_names(path, environment, |file, old| findings.at(file, "").warn(old));
         let folder = path.parent().unwrap_or(Path::new(""));
         let whole = findings.at(path, "");
-        let Selected { files: api_files, verdicts, served } =
+        let (Selected { files: api_files, verdicts, served }, grants) =
             written.take_apis(path, size, previous, findings);
         let secrets = Secrets { folder, environment };
         let of_principals = findings.at(path, "principals");
@@ -370,7 +407,7 @@ impl Config {
         let aws = whole.accept(aws.map_err(|(key, rule)| Fault::new(key, rule)));
         let apis: Vec<_> = api_files.iter().flat_map(|file| &file.apis).cloned().collect();
         principals.iter().for_each(|known| warn_of_hubs(&api_files, known, findings));
-        warn_of_principals(&written.principals, &apis, &api, &of_principals);
+        warn_of_principals(&written.principals, &apis, &grants, &api, &of_principals);
         let usage_plans =
             usage::validate(&written.api_keys, &written.usage_plans, &secrets, &whole);
         let aws = Arc::new(aws?);
@@ -398,6 +435,7 @@ impl Config {
             account_throttle: account_throttle?,
             usage_plans: usage_plans?,
             apis,
+            grants,
             addresses: Arc::new(addresses.with_default_api(written.default_api)),
             definitions: Arc::new(definitions),
             size,
@@ -406,6 +444,7 @@ impl Config {
             fallback_cause: None,
         };
         config.check(&whole);
+        config.check_anonymous_grants(&whole);
         config.history.warn_of_shares(&config.apis, &whole);
         Some(config)
     }
@@ -414,12 +453,14 @@ impl Config {
 fn warn_of_principals(
     written: &BTreeMap<Arc<str>, RawPrincipal>,
     apis: &[Arc<Api>],
+    grants: &Grants,
     listener: &ApiSettings,
     findings: &Scope<'_>,
 ) {
     let is_for_a_stage = |permission: &Permission| {
         apis.iter()
             .any(|api| api.stages.keys().any(|stage| permission.is_for_stage(&api.id, stage)))
+            || grants.all().any(|grant| permission.is_for_some_of(&grant.apis))
     };
     principals::warn_of_ineffective(written, is_for_a_stage, listener, findings);
 }

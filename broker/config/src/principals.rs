@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::error::{Fault, parse_all};
+use crate::fence::Fence;
 use crate::findings::Scope;
 use crate::jwt::{JwtSettings, RawJwt};
 use crate::node::ApiSettings;
@@ -283,7 +284,7 @@ impl RawToken {
             return Err(Fault::new(format!("{place}.claims"), rule));
         }
         let place = format!("{place}.jwt_configuration");
-        let jwt = jwt_configuration.validate(&place, folder, Vec::new(), findings)?;
+        let jwt = jwt_configuration.validate(&place, Fence::File(folder), Vec::new(), findings)?;
         if jwt.rules.is_issuer_optional || jwt.rules.is_audience_optional {
             return Err(Fault::new(
                 format!("{place}.optional_claims"),

@@ -7,6 +7,7 @@ use posthorn_api_gateway::address::Target;
 
 use crate::api::Api;
 use crate::error::ConfigError;
+use crate::grants::Grants;
 
 pub(super) struct Reference {
     /// The setting's key.
@@ -15,6 +16,11 @@ pub(super) struct Reference {
 }
 
 impl Reference {
+    /// Whether a deployment can supply the stage.
+    pub(super) fn is_granted(&self, grants: &Grants, apis: &[Arc<Api>]) -> bool {
+        grants.of(&self.target.api).is_some() && apis.iter().all(|api| api.id != self.target.api)
+    }
+
     /// None if one of the APIs has the stage. `file` has the reference.
     pub(super) fn error(&self, file: &Path, apis: &[Arc<Api>]) -> Option<ConfigError> {
         let Target { api, stage } = &self.target;

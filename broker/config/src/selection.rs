@@ -16,6 +16,7 @@ use crate::api::Api;
 use crate::api_file::{API_PREFIX, ApiFile};
 use crate::error::ConfigError;
 use crate::findings::Findings;
+use crate::grants::Grants;
 use crate::previous::{Outline, Previous};
 use crate::reference::Reference;
 use crate::size::NodeSize;
@@ -97,14 +98,15 @@ impl<'a> Selection<'a> {
     }
 
     /// `of_main` are the main file's references outside `domain_names`.
-    pub(super) fn finish(mut self, of_main: &[Reference]) -> Selected {
-        self.reject_new_mistakes(of_main);
+    pub(super) fn finish(mut self, of_main: &[Reference], grants: &Grants) -> Selected {
+        self.reject_new_mistakes(of_main, grants);
         while self.settle_conflicts() {}
         let apis = self.apis();
         let is_complete = self.slots.iter().all(|slot| slot.served.is_some());
         // A file that is left out may have the stage, and is reported already.
         for slot in self.slots.iter().filter(|slot| is_complete && !slot.is_rejected) {
-            for error in slot.references(of_main).filter_map(|one| one.error(&slot.path, &apis)) {
+            let references = slot.references(of_main).filter(|one| !one.is_granted(grants, &apis));
+            for error in references.filter_map(|one| one.error(&slot.path, &apis)) {
                 if slot.is_main && self.slots.len() == 1 && self.previous.is_empty() {
                     self.findings.error(error);
                 } else {
@@ -124,7 +126,7 @@ impl<'a> Selection<'a> {
     }
 
     /// Rejects each file whose change adds a reference to a stage that cannot exist.
-    fn reject_new_mistakes(&mut self, of_main: &[Reference]) {
+    fn reject_new_mistakes(&mut self, of_main: &[Reference], grants: &Grants) {
         let apis = self.apis();
         let accepted = self.slots.iter().filter(|slot| !slot.is_rejected);
         let certain: BTreeSet<_> =
@@ -139,7 +141,8 @@ impl<'a> Selection<'a> {
                     self.before(slot).is_some_and(|before| !before.refers_to(&reference.target));
                 (is_certain && is_new).then_some(error)
             };
-            let errors: Vec<_> = slot.references(of_main).filter_map(mistake).collect();
+            let references = slot.references(of_main).filter(|one| !one.is_granted(grants, &apis));
+            let errors: Vec<_> = references.filter_map(mistake).collect();
             if !errors.is_empty() {
                 self.reject(index, errors);
             }

@@ -106,6 +106,19 @@ pub(super) fn read_text<T: DeserializeOwned>(
     parse_text(file, text, environment, report).map(|parsed| parsed.value)
 }
 
+/// Deserializes the `tree` of a `text` that is no file. Also returns the tree with the types that the settings have.
+pub(super) fn read_tree<T: DeserializeOwned>(
+    tree: Value,
+    text: &str,
+    mut report: impl FnMut(Fault),
+) -> Option<(T, Value)> {
+    let locations = LazyCell::new(|| Locations::of(text));
+    let written =
+        |steps: &[String]| Some(locations.as_ref()?.written(text, &key_of(steps))?.to_owned());
+    let parsed = deserialize(tree, &[], written, |key, rule| report(Fault::new(key, rule)))?;
+    Some((parsed.value, parsed.tree))
+}
+
 fn parse_text<T: DeserializeOwned>(
     file: &Path,
     text: &str,

@@ -191,6 +191,15 @@ impl<T: Unit> Visitor<'_> for LimitVisitor<T> {
     }
 }
 
+/// The least memory that an API can have for its own histories.
+pub(crate) const HISTORY_SHARE_BYTES_MIN: u64 = 64 * 1024;
+
+/// Whether a text can be the ID of an API, or the name of a stage.
+pub fn is_name(text: &str) -> bool {
+    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    (1..=128).contains(&text.len()) && text.bytes().all(is_letter)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -79,7 +79,7 @@ pub use wire::Wire;
 const ENTRIES_A_MESSAGE: u64 = 2048;
 /// Upper bound for committing the end of this run at shutdown.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
-const BAN_TIMEOUT: Duration = Duration::from_secs(30);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long to wait for another process that uses the data directory: longer than most drains.
 const DATA_DIR_WAIT_MAX: Duration = Duration::from_secs(120);
@@ -322,12 +322,16 @@ impl Consensus {
 
     /// Commits a change of the bans. `None` if the leader has not confirmed it: it may still be committed.
     pub async fn change_bans(&self, run: NodeRun, change: BanChange) -> Option<Applied> {
-        let command = Command::ChangeBans { run, change: Box::new(change) };
+        self.commit(run, Command::ChangeBans { run, change: Box::new(change) }).await
+    }
+
+    /// The same for any command of this run that may be repeated.
+    pub async fn commit(&self, run: NodeRun, command: Command) -> Option<Applied> {
         // An election is no reason to fail, and a change may be committed twice.
         while self.lease_state.held() == Some(run) {
-            match self.proposals.propose(command.clone(), BAN_TIMEOUT).await {
+            match self.proposals.propose(command.clone(), CHANGE_TIMEOUT).await {
                 Ok(applied) => return Some(applied),
-                Err(error) => debug!(%error, "cannot change a ban yet; retrying"),
+                Err(error) => debug!(%error, "cannot commit a change yet; retrying"),
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -469,10 +473,7 @@ async fn open(
     cell: CellId,
     spoken: u32,
 ) -> Result<(LogStore, Machine), StartError> {
-    let path = match settings.generation {
-        0 => own.data_dir.clone(),
-        generation => own.data_dir.join(format!("generation-{generation}")),
-    };
+    let path = settings.folder_in(&own.data_dir);
     let (node, cluster, free_bytes_min) = (own.id, settings.name.clone(), own.disk_free_bytes_min);
     let opening = move || {
         let data_dir = DataDir::admit(&path, node, &cluster, free_bytes_min)?;

@@ -114,6 +114,7 @@ impl ControlService for Service {
                 | Method::RouteCounts
                 | Method::Diagnostics
                 | Method::EnforceBan
+                | Method::Rollout
                 | Method::Failures => Err(refusal(MISTAKEN, "unknown method")),
             }
         })

@@ -80,7 +80,9 @@ impl Returning {
         address: IpAddr,
     ) -> Result<Scope, Rejected> {
         let stages = gateway.stages();
-        if stages.is_missing(hub) {
+        let is_unserved =
+            stages.hub(hub).is_none() && gateway.handshakes.may_be_deployed("", "", Some(hub));
+        if stages.is_missing(hub) || is_unserved {
             return Err(Rejected::NotHere);
         }
         let stage = stages.for_hub_client(hub).ok_or(Rejected::ForGood)?;

@@ -4,6 +4,7 @@ pub mod backends;
 pub mod bans;
 pub mod cells;
 pub mod delivery;
+pub mod deployments;
 pub mod gateway;
 pub mod operator;
 pub mod services;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use posthorn_api_gateway::address::Target;
 use posthorn_config::api::Api;
+use posthorn_config::deployed::Catalog;
 
 /// An ambiguous short name has no stage.
 pub struct HubNames(BTreeMap<String, Option<Target>>);
@@ -23,6 +24,14 @@ impl HubNames {
             names.insert(api.id.to_string(), api.hub_stage().map(|(name, _)| target(name)));
         }
         HubNames(names)
+    }
+
+    pub(crate) fn add_deployed(&mut self, catalog: &Catalog) {
+        for (api, stages) in &catalog.apis {
+            let target = |stage: &str| Target { api: api.clone(), stage: stage.into() };
+            self.0.extend(stages.keys().map(|name| (format!("{api}.{name}"), Some(target(name)))));
+            self.0.insert(api.to_string(), catalog.short_hub(api).map(target));
+        }
     }
 
     pub fn stage(&self, name: &str) -> Option<&Target> {

@@ -10,10 +10,10 @@ use posthorn_config::egress::IntegrationsSettings;
 use posthorn_config::{Config, ConfigError, ConfigErrors};
 use posthorn_edge::Edge;
 use posthorn_engine::cells::CellSetup;
+use posthorn_engine::deployments::Serving;
 use posthorn_engine::gateway::Gateway;
 use posthorn_engine::operator::Deployment;
 use posthorn_routing::auth::callers::Callers;
-use posthorn_routing::stages::{ReloadState, Stages};
 use posthorn_runtime::telemetry::{check_log, reload_log};
 use posthorn_runtime::tls::{BackendTls, FileError};
 use tracing::{info, warn};
@@ -31,7 +31,7 @@ pub(crate) struct Parts {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) callers: Arc<Callers>,
     pub(crate) edge: Arc<Edge>,
-    pub(crate) reload_state: ReloadState,
+    pub(crate) serving: Arc<Serving>,
     pub(crate) deployment: Arc<Deployment>,
 }
 
@@ -68,12 +68,12 @@ impl Definitions {
     }
 
     fn apply(&self, before: &Config, config: &Config, cell: &Result<Option<CellSetup>, FileError>) {
-        let Parts { gateway, callers, edge, reload_state, deployment } = &self.parts;
+        let Parts { gateway, callers, edge, serving, deployment } = &self.parts;
         for warning in &config.warnings {
             warn!("{warning}");
         }
         callers.replace(&config.principals, &config.api);
-        gateway.set_stages(Stages::new(config, reload_state, gateway.metrics()));
+        serving.on_reloaded(before.with_reloaded(config));
         if let Ok(cell) = cell {
             gateway.cells.configure(cell.as_ref());
         }

@@ -422,4 +422,25 @@ pub(super) const BUGS: &[Mutant] = &[
         new: "message.number <= number + 1",
         caught_by: Test::Simulation,
     },
+    Mutant {
+        name: "revive-a-removed-api",
+        file: "broker/core/cluster/src/deployments/mod.rs",
+        old: "self.absent_revision = api.revision;",
+        new: "",
+        caught_by: Test::File("simulation", "deployments::"),
+    },
+    Mutant {
+        name: "take-a-trial-for-a-served-deployment",
+        file: "broker/core/cluster/src/deployments/rollout.rs",
+        old: "self.answered = Answered::default();",
+        new: "",
+        caught_by: Test::File("simulation", "deployments::"),
+    },
+    Mutant {
+        name: "deploy-at-any-revision",
+        file: "broker/core/cluster/src/deployments/mod.rs",
+        old: "current != Some(change.expected)",
+        new: "current.is_none()",
+        caught_by: Test::File("simulation", "deployments::"),
+    },
 ];

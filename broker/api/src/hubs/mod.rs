@@ -139,6 +139,9 @@ impl Hubs {
             .map_err(Refusal::Throttled)?;
         let (hub, operation) = parsed?;
         let Some(stage) = stages.hub(&hub) else {
+            if self.gateway.handshakes.may_be_deployed("", "", Some(&hub)) {
+                return Err(Refusal::Unavailable(DeliverError::BUSY));
+            }
             if let Operation::Send(_) = operation {
                 self.gateway.metrics().publishes.on_unknown_stage();
             }

@@ -69,6 +69,8 @@ use crate::slot::on_authenticated;
 
 /// An ID that AWS's SDKs create for each call and repeat in its retries.
 const INVOCATION_ID: &str = "amz-sdk-invocation-id";
+const NO_API_GATEWAY_V2: &str = "Posthorn does not have the ApiGatewayV2 API. Convert your definition with `posthorn import`, \
+                                 and deploy it with `posthorn deploy`";
 const WRONG_PORT: &str = "this port is for backends: clients connect to edge.listen";
 
 pub(super) struct Management {
@@ -132,6 +134,9 @@ impl Management {
         self.gateway.calls.charge_call(&caller).map_err(Refusal::Throttled)?;
         let request = HttpRequest { head: &head, body, trace: span.context() };
         if meant.is_empty() {
+            if self.gateway.may_lack_stage(host_of(&head), &target.prefix) {
+                return Err(Refusal::Undelivered(DeliverError::BUSY));
+            }
             return Err(self.refuse_address(&head, &target, &caller));
         }
         let Some(stage) = stage else {
@@ -187,6 +192,9 @@ impl Management {
             wrong.record_stranger(WRONG_PORT);
             return Refusal::NoSuchPlace;
         }
+        if path.starts_with("/v2/") && Resource::in_path(&path).is_none() {
+            return Refusal::WrongPath(NO_API_GATEWAY_V2.to_owned());
+        }
         let Some(resource) = Resource::in_path(&path) else { return Refusal::NoSuchPlace };
         let Ok((caller, _)) = self.authenticate(head, body, None).await else {
             return Refusal::NoSuchPlace;
@@ -236,10 +244,14 @@ impl Management {
         let head = request.head;
         if target.resource != Resource::Connection {
             stages.retain(|stage| has_any_permission(caller, stage));
-            if stages.len() > 1 {
-                let all = self.gateway.stages();
-                stages.retain(|stage| all.addresses.is_default_api(&stage.identity.api_id));
-            }
+            let addresses = &self.gateway.stages().addresses;
+            // A deployment must not take the path from the API of a file.
+            let rank = |stage: &Stage| {
+                let api = &stage.identity.api_id;
+                (addresses.is_default_api(api), !addresses.is_deployed(api))
+            };
+            let best = stages.iter().map(|stage| rank(stage)).max();
+            stages.retain(|stage| Some(rank(stage)) == best);
             let [own] = stages[..] else { return Err(self.refuse_address(head, &target, caller)) };
             return self.act_on_topic(target, own, caller, request).await;
         }
@@ -313,6 +325,7 @@ impl Management {
             | Verb::Metrics
             | Verb::Inspect
             | Verb::Operate
+            | Verb::Deploy
             | Verb::Cell => {
                 return Err(Refusal::Method);
             }

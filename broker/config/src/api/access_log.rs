@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Fault;
+use crate::fence::Fence;
 use crate::values::Ignored;
 
 const STDOUT: &str = "stdout";
@@ -32,20 +33,25 @@ pub(super) struct RawAccessLog {
 }
 
 impl RawAccessLog {
-    pub(super) fn validate(&self, place: &str, folder: &Path) -> Result<AccessLogSettings, Fault> {
+    pub(super) fn validate(
+        &self,
+        place: &str,
+        fence: Fence<'_>,
+    ) -> Result<AccessLogSettings, Fault> {
         let format = Format::parse(&self.format)
             .map_err(|error| Fault::new(format!("{place}.format"), error.to_string()))?;
         let destination = self.destination.as_ref();
         let Some(destination) = destination.filter(|written| *written != Path::new(STDOUT)) else {
             return Ok(AccessLogSettings { file: None, format });
         };
-        let file = folder.join(destination);
+        let key = format!("{place}.destination");
+        let file = fence.only_in_files(&key, "cannot write files: use stdout")?.join(destination);
         let is_in_folder =
             file.parent().is_none_or(|parent| parent.as_os_str().is_empty() || parent.is_dir());
         if !is_in_folder || file.is_dir() {
             let rule =
                 format!("cannot write `{}`: choose a file in an existing folder", file.display());
-            return Err(Fault::new(format!("{place}.destination"), rule));
+            return Err(Fault::new(key, rule));
         }
         Ok(AccessLogSettings { file: Some(file), format })
     }

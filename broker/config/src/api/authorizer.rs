@@ -142,7 +142,7 @@ impl RawAuthorizer {
                 fault("authorizer_uri", "is required for authorizer_type REQUEST")
             }
             (AuthorizerType::Request, Some(uri), None) => {
-                self.request(place, uri, variables, context.calls).map(Validated::Request)
+                self.request(place, uri, variables, context).map(Validated::Request)
             }
             (AuthorizerType::Jwt, Some(_), _) => {
                 fault("authorizer_uri", "is only valid with authorizer_type REQUEST: remove it")
@@ -161,7 +161,7 @@ impl RawAuthorizer {
         place: &str,
         written: &str,
         variables: &BTreeMap<String, String>,
-        limits: ConcurrencyLimits,
+        context: &ParseContext<'_>,
     ) -> Result<AuthorizerSettings, Fault> {
         let of_tokens = self.close_when_token_expires.map(|_| "close_when_token_expires");
         let of_tokens = of_tokens.or(self.kept_claims.as_ref().map(|_| "kept_claims"));
@@ -176,6 +176,11 @@ impl RawAuthorizer {
             Some(function) => AuthorizerTarget::Lambda(function),
             None => AuthorizerTarget::Http(http_uri(&uri).map_err(fault)?),
         };
+        match &target {
+            AuthorizerTarget::Lambda(name) => context.fence.check_function(&key, name.as_str())?,
+            AuthorizerTarget::Http(uri) => context.fence.check_backend(&key, uri)?,
+        }
+        let limits = context.calls;
         let timeout = timeout(place, self.timeout_in_millis.as_ref())?;
         Ok(AuthorizerSettings { target, timeout, limits, identity_sources: self.sources(place)? })
     }
@@ -197,7 +202,7 @@ impl RawAuthorizer {
         };
         let scopes = scopes.iter().map(|scope| scope.as_str().into()).collect();
         let place = format!("{place}.jwt_configuration");
-        let jwt = jwt.validate(&place, context.folder, scopes, &context.findings)?;
+        let jwt = jwt.validate(&place, context.fence, scopes, &context.findings)?;
         let closes_on_expiry = self.close_when_token_expires.unwrap_or(false);
         let (groups_claim, kept_claims) = (self.groups_claim.clone(), self.kept_claims.clone());
         Ok(JwtAuthorizerSettings {

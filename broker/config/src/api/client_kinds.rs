@@ -73,12 +73,8 @@ impl StageSettings {
 impl Api {
     /// The stage whose hub also has the API's ID as its name. Each stage's hub has the name `API.STAGE`.
     pub fn hub_stage(&self) -> Option<(&Arc<str>, &StageSettings)> {
-        let mut listing = self.stages.iter().filter(|(_, stage)| stage.lists_hub());
-        let only = listing.next().filter(|_| listing.next().is_none());
-        self.stages
-            .iter()
-            .find(|(name, _)| self.stages.len() == 1 || ***name == *HUB_STAGE)
-            .or(only)
+        let stages = self.stages.iter().map(|(name, stage)| (&**name, stage.lists_hub()));
+        self.stages.get_key_value(short_hub_of(&stages.collect::<Vec<_>>())?)
     }
 
     /// Warns of each stage that is meant for the clients of a hub, but does not say whether its authorizer is for them. Also warns if
@@ -171,6 +167,14 @@ impl Api {
         let is_unnoticed = is_open && has_key && stage.clients.is_none();
         is_unnoticed.then(|| Fault::new(format!("apis.{}.stages.{name}", self.id), rule))
     }
+}
+
+/// The stage whose hub has the API's ID as its name. Each stage comes with whether its `clients` list the hub.
+pub fn short_hub_of<'s>(stages: &[(&'s str, bool)]) -> Option<&'s str> {
+    let mut listing = stages.iter().filter(|(_, lists_hub)| *lists_hub);
+    let only = listing.next().filter(|_| listing.next().is_none());
+    let named = stages.iter().find(|(name, _)| stages.len() == 1 || *name == HUB_STAGE);
+    named.or(only).map(|(name, _)| *name)
 }
 
 /// The shortest path of each API's stage. One whose name is unique needs no API ID in its path.

@@ -1,6 +1,7 @@
 //! Integrations, the backends of routes: as written and as validated.
 
 mod aws;
+mod function;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,6 +19,7 @@ use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use crate::api::integration::function::FunctionName;
 use crate::api::mapping::{
     self, ContentHandlingStrategy, PassthroughBehavior, RawRequest, RawResponse, Texts,
 };
@@ -26,6 +28,7 @@ use crate::api::mock::RawMock;
 use crate::api::stage_variables::substitute;
 use crate::api::{ParseContext, WebhookIds, signing};
 use crate::error::Fault;
+use crate::fence::Fence;
 use crate::findings::Scope;
 use crate::schema::Secret;
 use crate::values::{Ignored, Limit, Millis};
@@ -35,9 +38,6 @@ pub(super) const TIMEOUT_DEFAULT: Duration = Duration::from_millis(29_000);
 const TIMEOUT_MIN: Duration = Duration::from_millis(50);
 const CONCURRENCY_DEFAULT: usize = 1024;
 const QUEUE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
-/// API Gateway's URI of a Lambda function contains the function's ARN between these texts.
-const INVOCATION_BEGIN: &str = ":lambda:path/2015-03-31/functions/";
-const INVOCATION_END: &str = "/invocations";
 /// The end of a `credentials_arn` that stands for the client's own credentials.
 const CLIENTS_CREDENTIALS: &str = ":iam::*:user/*";
 
@@ -125,10 +125,6 @@ pub struct HttpAddress {
     pub method: Method,
     pub uri: UriTemplate,
 }
-
-/// The name, partial ARN or ARN of a Lambda function, optionally with a version or an alias.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FunctionName(Arc<str>);
 
 /// An integration by its ID. Its addresses may contain stage variables.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -254,40 +250,6 @@ impl IntegrationKind {
     }
 }
 
-impl FunctionName {
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-
-    /// The name without region, account, version and alias.
-    pub fn name(&self) -> &str {
-        let name = self.0.split_once("function:").map_or(&*self.0, |(_, name)| name);
-        name.split(':').next().unwrap_or(name)
-    }
-
-    /// The region, if the name is an ARN.
-    pub fn region(&self) -> Option<&str> {
-        let region = self.0.strip_prefix("arn:")?.split(':').nth(2)?;
-        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-        Some(region).filter(|region| !region.is_empty() && region.bytes().all(is_letter))
-    }
-
-    /// Also accepts API Gateway's URI of a function, which contains its ARN. Most definitions use that
-    /// form.
-    pub(super) fn parse(text: &str) -> Option<FunctionName> {
-        let name = match text.split_once(INVOCATION_BEGIN) {
-            Some((_, name)) => name.strip_suffix(INVOCATION_END)?,
-            None => text,
-        };
-        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_:$.".contains(&byte);
-        // Lambda's maximum length.
-        let is_name = (1..=256).contains(&name.len()) && name.bytes().all(is_letter);
-        // Without a qualifier or an ARN, a name with a dot is a host that lacks its scheme.
-        let is_name = is_name && !name.split(':').next().is_some_and(|first| first.contains('.'));
-        is_name.then(|| FunctionName(name.into()))
-    }
-}
-
 impl RawIntegration {
     /// The part that all stages share. None if there are errors.
     pub(super) fn mapping(&self, place: &str, findings: &Scope<'_>) -> Option<Arc<CustomMapping>> {
@@ -347,7 +309,7 @@ impl RawIntegration {
             }
             IntegrationType::Http => custom(CustomBackend::Http(address(self.method(place)?)?)),
             IntegrationType::HttpEvent => {
-                let secrets = signing::secrets(place, context.folder, &self.signing_secret_files)?;
+                let secrets = signing::secrets(place, context.fence, &self.signing_secret_files)?;
                 let address = address(Method::POST)?;
                 let format = HttpFormat::Event(secrets, WebhookIds::PerEvent);
                 IntegrationKind::Http { address, format, parameters }
@@ -362,11 +324,39 @@ impl RawIntegration {
                 response: self.mock_response.clone().unwrap_or_default().validate(place)?,
             },
         };
+        self.check_target(place, variables, &kind, context.fence)?;
         Ok(IntegrationSettings {
             kind,
             timeout: timeout(place, self.timeout_in_millis.as_ref())?,
-            limits: self.limits(place, context.calls)?,
+            limits: self.limits(place, context)?,
         })
+    }
+
+    fn check_target(
+        &self,
+        place: &str,
+        variables: &BTreeMap<String, String>,
+        kind: &IntegrationKind,
+        fence: Fence<'_>,
+    ) -> Result<(), Fault> {
+        use IntegrationKind::{AwsProxy, CloudEvent, Custom, Grpc, Http, Mock};
+        let key = format!("{place}.integration_uri");
+        match kind {
+            AwsProxy { function, .. } | Custom { backend: CustomBackend::Lambda(function), .. } => {
+                fence.check_function(&key, function.as_str())
+            }
+            Custom { backend: CustomBackend::Service { address, .. }, .. } => {
+                fence.check_service(&key, address.service.name)
+            }
+            CloudEvent { .. }
+            | Grpc { .. }
+            | Http { .. }
+            | Custom { backend: CustomBackend::Http(_), .. } => {
+                let uri = http_uri(&self.uri(place, variables)?);
+                fence.check_backend(&key, &uri.map_err(|rule| fault_of_uri(place, rule))?)
+            }
+            Mock { .. } | Custom { backend: CustomBackend::Mock, .. } => Ok(()),
+        }
     }
 
     /// Whether the integration never has a reply for the client.
@@ -524,7 +514,14 @@ impl RawIntegration {
         }
     }
 
-    fn limits(&self, place: &str, default: ConcurrencyLimits) -> Result<ConcurrencyLimits, Fault> {
+    fn limits(&self, place: &str, context: &ParseContext<'_>) -> Result<ConcurrencyLimits, Fault> {
+        let default = context.calls;
+        for (key, value) in
+            [("concurrency_max", self.concurrency_max), ("queue_max", self.queue_max)]
+        {
+            let key = format!("{place}.{key}");
+            context.fence.check_limit(&key, value.unwrap_or_default(), default.concurrency_max)?;
+        }
         if self.concurrency_max == Some(0) {
             return Err(Fault::new(format!("{place}.concurrency_max"), "must be at least 1"));
         }
@@ -573,25 +570,4 @@ pub(crate) fn http_uri(text: &str) -> Result<Uri, &'static str> {
         );
     }
     Ok(uri)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn functions_can_be_given_by_name_arn_or_api_gateway_uri() {
-        let arn = "arn:aws:lambda:eu-west-1:123456789012:function:chat:prod";
-        let action = format!(
-            "arn:aws:apigateway:eu-west-1:lambda:path/2015-03-31/functions/{arn}/invocations"
-        );
-        for (text, name) in
-            [("chat", "chat"), ("chat:prod", "chat:prod"), (arn, arn), (&action, arn)]
-        {
-            assert_eq!(FunctionName::parse(text).as_ref().map(FunctionName::as_str), Some(name));
-        }
-        for bad in ["", "a/b", "http://a", &action[..action.len() - 1], "a b"] {
-            assert_eq!(FunctionName::parse(bad), None, "{bad}");
-        }
-    }
 }

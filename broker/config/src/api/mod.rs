@@ -18,7 +18,6 @@ mod topics;
 mod unreachable;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use posthorn_api_gateway::address::DEFAULT_STAGE;
@@ -39,7 +38,9 @@ pub use crate::api::authorization::Authorization;
 use crate::api::authorization::AuthorizationType;
 use crate::api::authorizer::RawAuthorizer;
 pub use crate::api::authorizer::{AuthorizerSettings, AuthorizerTarget, JwtAuthorizerSettings};
-pub use crate::api::client_kinds::{ClientKind, HUB_STAGE, HubAuthorization, stage_paths};
+pub use crate::api::client_kinds::{
+    ClientKind, HUB_STAGE, HubAuthorization, short_hub_of, stage_paths,
+};
 use crate::api::integration::RawIntegration;
 pub(super) use crate::api::integration::http_uri;
 pub use crate::api::integration::{
@@ -50,12 +51,14 @@ pub use crate::api::legacy::{Legacy, LegacyBehaviour, LegacyCall, WebhookIds};
 pub use crate::api::limits::ApiKeySource;
 use crate::api::limits::RawRouteSettings;
 use crate::api::model::RawModel;
+pub(super) use crate::api::model::read as read_schema;
 pub use crate::api::topics::TopicRules;
 use crate::api::topics::{Cells, RawHistory};
 use crate::error::{Fault, parse_all};
+use crate::fence::Fence;
 use crate::findings::Scope;
 use crate::throttling::RawThrottle;
-use crate::values::{Ignored, Limit};
+use crate::values::{Ignored, Limit, is_name};
 
 /// A validated API.
 #[derive(Debug, Clone)]
@@ -128,8 +131,9 @@ pub enum BinaryMessages {
 /// The context in which a definition is validated.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ParseContext<'a> {
-    /// The folder of the definition's file. Paths are relative to it.
-    pub(super) folder: &'a Path,
+    pub(super) fence: Fence<'a>,
+    /// The memory for each compiled pattern of a model.
+    pub(super) pattern_bytes_max: usize,
     /// The default limits of integrations and authorizers.
     pub(super) calls: ConcurrencyLimits,
     /// Collects the errors and warnings of this API.
@@ -356,12 +360,7 @@ impl Api {
         let expression = &written.route_selection_expression;
         let route_selection_expression = Expression::parse(expression, Purpose::Route)
             .map_err(|error| Fault::new("route_selection_expression", error.to_string()));
-        let models = model::validate(
-            &written.models,
-            context.folder,
-            written.disable_schema_validation,
-            findings,
-        );
+        let models = model::validate(&written.models, written.disable_schema_validation, context);
         let mappings = written.integrations.iter().filter_map(|(id, written)| {
             Some((id.clone(), written.mapping(&format!("integrations.{id}"), findings)?))
         });
@@ -426,7 +425,7 @@ impl RawStage {
         let authorization = api.authorization(variables, context);
         let api_key = authorization.as_ref().map(|authorization| api.api_key_source(authorization));
         let access_log = self.access_log_settings.as_ref().map(|written| {
-            written.validate(&format!("{place}.access_log_settings"), context.folder)
+            written.validate(&format!("{place}.access_log_settings"), context.fence)
         });
         let throttle = |key: &str, written: &RawThrottle| {
             findings.accept(written.validate(&format!("{place}.{key}"))).flatten()
@@ -582,9 +581,4 @@ fn by_action() -> String {
 
 fn no_limit() -> Limit<u64> {
     Limit(None)
-}
-
-fn is_name(text: &str) -> bool {
-    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    (1..=128).contains(&text.len()) && text.bytes().all(is_letter)
 }

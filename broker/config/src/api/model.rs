@@ -11,8 +11,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::api::ParseContext;
 use crate::error::Fault;
-use crate::findings::Scope;
+use crate::fence::Fence;
 use crate::source::text_of;
 
 const NAME_BYTES_MAX: usize = 128;
@@ -34,9 +35,8 @@ pub(super) struct RawModel {
 /// The models of an API, by name. `is_lenient` is the API's `disable_schema_validation`.
 pub(super) fn validate(
     written: &BTreeMap<String, RawModel>,
-    folder: &Path,
     is_lenient: bool,
-    findings: &Scope<'_>,
+    context: &ParseContext<'_>,
 ) -> BTreeMap<String, Model> {
     let validate = |(name, model): (&String, &RawModel)| {
         let place = format!("models.{name}");
@@ -46,14 +46,14 @@ pub(super) fn validate(
             let rule = "invalid model name: use 1 to 128 characters of A-Z, a-z and 0-9";
             return Err(Fault::new(place, rule));
         }
-        let (key, schema) = model.schema(&place, folder)?;
-        match Model::compile(&schema) {
+        let (key, schema) = model.schema(&place, context.fence)?;
+        match Model::compile_within(&schema, context.pattern_bytes_max) {
             Err(ModelError::Schema { .. }) if is_lenient => Ok(Model::UNUSABLE),
             compiled => compiled.map_err(|error| Fault::new(key, error.to_string())),
         }
     };
     let validate = |(name, model)| {
-        let validated = findings.accept(validate((name, model)));
+        let validated = context.findings.accept(validate((name, model)));
         (name.clone(), validated.unwrap_or(Model::UNUSABLE))
     };
     written.iter().map(validate).collect()
@@ -61,7 +61,7 @@ pub(super) fn validate(
 
 impl RawModel {
     /// The schema, and the key at which it was found.
-    fn schema(&self, place: &str, folder: &Path) -> Result<(String, Value), Fault> {
+    fn schema(&self, place: &str, fence: Fence<'_>) -> Result<(String, Value), Fault> {
         let RawModel { schema, schema_file, content_type, .. } = self;
         if content_type.as_ref().is_some_and(|kind| kind != JSON) {
             let key = format!("{place}.content_type");
@@ -79,7 +79,7 @@ impl RawModel {
             }
             (None, Some(file)) => {
                 let key = format!("{place}.schema_file");
-                let path = folder.join(file);
+                let path = fence.only_in_files(&key, "cannot read files: use schema")?.join(file);
                 let schema = read(&path)
                     .map_err(|why| Fault::new(&*key, format!("{}: {why}", path.display())))?;
                 Ok((key, schema))
@@ -95,7 +95,7 @@ impl RawModel {
 const JSON: &str = "application/json";
 
 /// Files are YAML, unless their name ends in `.json`: JSON allows tabs where YAML does not.
-fn read(path: &Path) -> Result<Value, String> {
+pub(crate) fn read(path: &Path) -> Result<Value, String> {
     let text = text_of(path).map_err(|error| error.to_string())?;
     match path.extension().is_some_and(|extension| extension == "json") {
         true => serde_json::from_str(&text).map_err(|error| error.to_string()),

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use posthorn_auth::webhook::SigningSecret;
 
 use crate::error::Fault;
+use crate::fence::Fence;
 use crate::secret::Secrets;
 
 /// The old and the new one of a rotation.
@@ -12,7 +13,7 @@ const SECRETS_MAX: usize = 2;
 
 pub(super) fn secrets(
     place: &str,
-    folder: &Path,
+    fence: Fence<'_>,
     files: &[PathBuf],
 ) -> Result<Vec<SigningSecret>, Fault> {
     if files.len() > SECRETS_MAX {
@@ -23,7 +24,8 @@ pub(super) fn secrets(
     }
     let secrets = files.iter().enumerate().map(|(index, file)| {
         let key = format!("{place}.signing_secret_files[{index}]");
-        let text = Secrets { folder, environment: &[] }.in_file(&key, file)?;
+        let path = fence.secret(&key, file)?;
+        let text = Secrets { folder: Path::new(""), environment: &[] }.in_file(&key, &path)?;
         text.parse().map_err(|error| Fault::new(key, format!("{}: {error}", file.display())))
     });
     secrets.collect()

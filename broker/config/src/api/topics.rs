@@ -12,11 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::{RawApi, RawStage};
 use crate::error::{Fault, parse_all};
+use crate::values::HISTORY_SHARE_BYTES_MIN;
 
 const AGE_MAX_S: u32 = 7 * 24 * 3600;
 const BYTES_MAX: u32 = 1 << 30;
-/// A smaller share is more likely a number in another unit.
-const SHARE_BYTES_MIN: u64 = 64 * 1024;
 
 #[derive(Debug, Clone, Default)]
 pub struct TopicRules {
@@ -98,8 +97,8 @@ impl TopicRules {
 
 impl RawApi {
     pub(super) fn history_share(&self) -> Result<Option<u64>, Fault> {
-        if self.history_bytes_max.is_some_and(|bytes| bytes < SHARE_BYTES_MIN) {
-            let rule = format!("must be at least {SHARE_BYTES_MIN} bytes");
+        if self.history_bytes_max.is_some_and(|bytes| bytes < HISTORY_SHARE_BYTES_MIN) {
+            let rule = format!("must be at least {HISTORY_SHARE_BYTES_MIN} bytes");
             return Err(Fault::new("history_bytes_max", rule));
         }
         Ok(self.history_bytes_max)

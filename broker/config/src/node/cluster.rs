@@ -1,5 +1,6 @@
 //! The section `cluster`.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use posthorn_types::ids::{ClusterName, NodeId};
@@ -82,6 +83,14 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
+    /// The folder with a node's data of this generation.
+    pub fn folder_in(&self, data_dir: &Path) -> PathBuf {
+        match self.generation {
+            0 => data_dir.to_owned(),
+            generation => data_dir.join(format!("generation-{generation}")),
+        }
+    }
+
     /// Maximum number of voters. The default is 5 for clusters that five nodes form.
     pub fn voters_max(&self) -> usize {
         self.voters_max.unwrap_or(self.initial_voters.len().max(3))

@@ -232,11 +232,15 @@ impl RunHolder {
             let joined = async {
                 let index = proposals.read_index(JOIN_TIMEOUT).await?.index;
                 replica.wait_applied(index).await;
+                // Compiling takes a while, and a run that has joined must send beats soon.
+                replica.wait_all_served().await;
                 let applied = proposals.propose(join, JOIN_TIMEOUT).await?;
                 if applied == Applied::Joined {
                     // A serving node must be reachable: the leader has sent us our own `Join`, and
                     // the other nodes know our address.
                     tokio::join!(replica.wait_joined(run), announce(&fabric, &replica, run));
+                    // Only deployments after the `Join` wait for this run.
+                    replica.wait_all_served().await;
                 }
                 Ok::<_, AskError>(applied)
             };

@@ -93,6 +93,7 @@ fn rule_of(method: Method) -> (Senders, Claim) {
         | Method::RouteCounts
         | Method::Diagnostics
         | Method::EnforceBan
+        | Method::Rollout
         | Method::Failures => (Senders::Members, Claim::None),
     }
 }
@@ -169,6 +170,7 @@ impl PeerAuthorizer {
                     Some(Command::Evict(evict)) => evict.run,
                     Some(Command::Update(update)) => update.run,
                     Some(Command::ChangeBans(change)) => change.run,
+                    Some(Command::ChangeDeployments(change)) => change.run,
                     Some(Command::Raise(_)) => {
                         return Err(refusal(
                             MISTAKEN,

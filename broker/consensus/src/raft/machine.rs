@@ -42,6 +42,10 @@ struct Shared {
     applied: watch::Sender<Option<u64>>,
     epoch: watch::Sender<u64>,
     version: watch::Sender<u32>,
+    /// The revision of the deployments in the directory.
+    deployed: watch::Sender<u64>,
+    /// The revision of the deployments that the node has compiled.
+    served: watch::Sender<u64>,
 }
 
 /// The state machine that openraft applies entries to.
@@ -66,7 +70,11 @@ impl Replica {
         let epoch = watch::Sender::new(directory.epoch());
         let version = watch::Sender::new(directory.version());
         let (directory, applied) = (RwLock::new(directory), watch::Sender::new(None));
-        Replica { shared: Arc::new(Shared { directory, applied, epoch, version }) }
+        let deployed = watch::Sender::new(0);
+        let served = watch::Sender::new(0);
+        Replica {
+            shared: Arc::new(Shared { directory, applied, epoch, version, deployed, served }),
+        }
     }
 
     /// `read` must be short, because applying waits for it. For longer work, clone the directory,
@@ -112,6 +120,27 @@ impl Replica {
         self.shared.version.subscribe()
     }
 
+    /// Changes with the revision of [`Directory::deployments`].
+    pub fn watch_deployments(&self) -> watch::Receiver<u64> {
+        self.shared.deployed.subscribe()
+    }
+
+    /// The node's stages are now those of this revision.
+    pub fn on_served(&self, revision: u64) {
+        self.shared.served.send_replace(revision);
+    }
+
+    /// Returns once the node serves this revision of the deployments, or a later one.
+    pub async fn wait_served(&self, revision: u64) {
+        // Fails only when the replica is dropped, and `self` holds it.
+        drop(self.shared.served.subscribe().wait_for(|served| *served >= revision).await);
+    }
+
+    /// Returns once the node serves all deployments that this replica has now.
+    pub async fn wait_all_served(&self) {
+        self.wait_served(self.read(|directory| directory.deployments().revision)).await;
+    }
+
     /// Returns the outcome of each command.
     fn apply<'a>(&self, commands: impl Iterator<Item = &'a Command>) -> Vec<Applied> {
         let mut directory = self.shared.directory.write();
@@ -128,6 +157,8 @@ impl Replica {
         self.shared.applied.send_replace(applied.map(|applied| applied.index));
         self.shared.epoch.send_if_modified(|shown| std::mem::replace(shown, epoch) != epoch);
         self.shared.version.send_if_modified(|shown| std::mem::replace(shown, version) != version);
+        let latest = self.read(|directory| directory.deployments().revision);
+        self.shared.deployed.send_if_modified(|shown| std::mem::replace(shown, latest) != latest);
     }
 }
 
@@ -283,6 +314,7 @@ fn changes_of(command: &Command) -> usize {
         | Command::Evict { .. }
         | Command::Raise { .. }
         | Command::ChangeBans { .. }
+        | Command::ChangeDeployments { .. }
         | Command::Dismiss { .. } => 1,
         Command::Update { update, .. } => update.len(),
     }

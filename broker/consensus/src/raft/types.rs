@@ -125,6 +125,7 @@ impl fmt::Display for Proposal {
             Command::Evict { run } => write!(f, "eviction of {run}"),
             Command::Dismiss { node, .. } => write!(f, "dismissal of node {node}"),
             Command::ChangeBans { run, .. } => write!(f, "change of a ban by {run}"),
+            Command::ChangeDeployments { run, .. } => write!(f, "change of an API by {run}"),
             Command::Raise { version } => write!(f, "protocol version {version}"),
             Command::Update { run, update } => {
                 let Update { number, opened, taken_over, standbys, closed, topics, .. } = update;

@@ -53,6 +53,12 @@ impl Wire for Command {
                 run: Some(run.to_message()),
                 change: Some(change_to_message(change)),
             }),
+            Command::ChangeDeployments { run, change } => {
+                Kind::ChangeDeployments(proto::ChangeDeployments {
+                    run: Some(run.to_message()),
+                    change: Some(change.to_message()),
+                })
+            }
             Command::Evict { run } => Kind::Evict(proto::Evict { run: Some(run.to_message()) }),
             Command::Update { run, update } => Kind::Update(proto::Update {
                 run: Some(run.to_message()),
@@ -85,6 +91,10 @@ impl Wire for Command {
             Kind::ChangeBans(proto::ChangeBans { run, change }) => Ok(Command::ChangeBans {
                 run: required::<Command, _>("change_bans.run", run)?,
                 change: Box::new(change_from_message(change)?),
+            }),
+            Kind::ChangeDeployments(own) => Ok(Command::ChangeDeployments {
+                run: required::<Command, _>("change_deployments.run", own.run)?,
+                change: Box::new(required::<Command, _>("change_deployments.change", own.change)?),
             }),
             Kind::Evict(proto::Evict { run }) => {
                 Ok(Command::Evict { run: required::<Command, _>("evict.run", run)? })

@@ -7,6 +7,7 @@
 
 mod assignments;
 mod bans;
+pub(crate) mod deployments;
 mod directory;
 mod gap_marks;
 mod members;

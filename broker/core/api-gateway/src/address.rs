@@ -39,6 +39,8 @@ pub struct Addresses {
     execute_api: String,
     /// The API that keeps `/{stage}` if others have a stage of that name.
     default_api: Option<Arc<str>>,
+    /// These have `/{stage}` for clients only as the default API. So a deployment takes no path away.
+    deployed: BTreeSet<Arc<str>>,
 }
 
 /// The stages of an API, and how they can be reached.
@@ -82,11 +84,20 @@ impl Addresses {
         domains: BTreeMap<DomainName, BTreeMap<MappingKey, Target>>,
     ) -> Addresses {
         let execute_api = format!(".execute-api.{region}.amazonaws.com");
-        Addresses { domains, apis, execute_api, default_api: None }
+        Addresses { domains, apis, execute_api, default_api: None, deployed: BTreeSet::new() }
     }
 
     pub fn with_default_api(self, default_api: Option<Arc<str>>) -> Addresses {
         Addresses { default_api, ..self }
+    }
+
+    pub fn add_deployed(&mut self, api: Arc<str>, addresses: ApiAddresses) {
+        self.deployed.insert(api.clone());
+        self.apis.insert(api, addresses);
+    }
+
+    pub fn is_deployed(&self, api: &str) -> bool {
+        self.deployed.contains(api)
     }
 
     pub fn is_default_api(&self, api: &str) -> bool {
@@ -174,7 +185,7 @@ impl Addresses {
         if self.selects_api(host) || self.owner_of_short_path(name).is_some() {
             return Vec::new();
         }
-        self.stages_named(name).collect()
+        self.stages_named(name).filter(|target| !self.is_deployed(&target.api)).collect()
     }
 
     /// Whether a `Host` header names this machine: by a local name ([`is_local_host`]) or by a
@@ -211,9 +222,9 @@ impl Addresses {
         if self.default_api.as_ref().is_some_and(|api| !self.apis.contains_key(api)) {
             return None;
         }
-        let mut found = self.stages_named(name);
+        let mut found = self.stages_named(name).filter(|target| !self.is_deployed(&target.api));
         let only = found.next().filter(|_| found.next().is_none());
-        only.or_else(|| self.target(self.default_api.as_ref()?, name))
+        self.default_api.as_ref().and_then(|api| self.target(api, name)).or(only)
     }
 
     fn stages_named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Target> + 'a {

@@ -59,6 +59,11 @@ impl Model {
     pub const UNUSABLE: Model = Model(None);
 
     pub fn compile(schema: &Value) -> Result<Model, ModelError> {
+        Model::compile_within(schema, PATTERN_BYTES_MAX)
+    }
+
+    /// Gives each compiled pattern at most this much memory.
+    pub fn compile_within(schema: &Value, pattern_bytes_max: usize) -> Result<Model, ModelError> {
         let bytes = schema.to_string().len();
         if bytes > SCHEMA_BYTES_MAX {
             return Err(ModelError::TooLong { bytes });
@@ -67,7 +72,8 @@ impl Model {
             return Err(ModelError::NotAnObject);
         }
         let patterns = PatternOptions::regex();
-        let patterns = patterns.size_limit(PATTERN_BYTES_MAX).dfa_size_limit(PATTERN_BYTES_MAX);
+        let limit = pattern_bytes_max.min(PATTERN_BYTES_MAX);
+        let patterns = patterns.size_limit(limit).dfa_size_limit(limit);
         let validator = jsonschema::options()
             .with_draft(Draft::Draft4)
             .with_pattern_options(patterns)
@@ -76,6 +82,9 @@ impl Model {
         let validator = validator.map_err(|error| ModelError::Schema {
             at: error.instance_path().to_string().into(),
             why: match error.to_string() {
+                why if why.ends_with(r#"is not a "regex""#) && limit < PATTERN_BYTES_MAX => {
+                    format!("{why}, has lookaround or backreferences, or compiles to more than {limit} bytes").into()
+                }
                 why if why.ends_with(r#"is not a "regex""#) => {
                     format!("{why}: lookahead, lookbehind and backreferences are not supported")
                         .into()

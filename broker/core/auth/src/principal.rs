@@ -48,6 +48,8 @@ pub enum Verb {
     Operate,
     /// Another cell forwards the calls of its backends.
     Cell,
+    /// Changes a deployed API, and reads its documents. No other verb includes it.
+    Deploy,
 }
 
 impl Verb {
@@ -71,6 +73,7 @@ impl fmt::Display for Verb {
             Verb::Inspect => "inspect",
             Verb::Operate => "operate",
             Verb::Cell => "cell",
+            Verb::Deploy => "deploy",
         })
     }
 }
@@ -78,7 +81,7 @@ impl fmt::Display for Verb {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verbs {
     One(Verb),
-    /// `*`. It does not include the verbs of operators, `metrics` and `cell`, which must be granted explicitly.
+    /// `*`. It does not include the verbs of operators, `metrics`, `cell` and `deploy`, which must be granted explicitly.
     AllOfStage,
 }
 
@@ -110,7 +113,8 @@ pub struct Principals {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{0}` is not a permission; use {{api}}/{{stage}}/{{verb}}, where `*` and `?` are wildcards and \
-     the verb is post, get, delete, list, group, connect, cell, metrics, inspect, operate, admin or `*` (the first six)"
+     the verb is post, get, delete, list, group, connect, cell, metrics, inspect, operate, admin or `*` (the first six), \
+     or {{api}}/*/deploy"
 )]
 pub struct NotAPermission(pub Box<str>);
 
@@ -190,13 +194,19 @@ impl Permission {
         self.api.matches(api) && self.stage.matches(stage)
     }
 
-    fn is_for(&self, verb: Verb) -> bool {
+    /// Whether it covers some of the APIs that a pattern such as `preview-*` matches.
+    pub fn is_for_some_of(&self, apis: &str) -> bool {
+        self.api.matches(apis) || Pattern::new(apis).matches(&self.api.to_string())
+    }
+
+    pub fn is_for(&self, verb: Verb) -> bool {
         match self.verbs {
             Verbs::One(Verb::Admin) => verb.is_of_operators(),
             Verbs::One(Verb::Operate) => matches!(verb, Verb::Operate | Verb::Inspect),
             Verbs::One(own) => own == verb,
             Verbs::AllOfStage => {
-                !verb.is_of_operators() && !matches!(verb, Verb::Metrics | Verb::Cell)
+                !verb.is_of_operators()
+                    && !matches!(verb, Verb::Metrics | Verb::Cell | Verb::Deploy)
             }
         }
     }
@@ -310,6 +320,8 @@ impl FromStr for Permission {
             "inspect" => Verbs::One(Verb::Inspect),
             "operate" => Verbs::One(Verb::Operate),
             "cell" => Verbs::One(Verb::Cell),
+            // The stages of an API share backends and secrets.
+            "deploy" if stage == "*" => Verbs::One(Verb::Deploy),
             "*" => Verbs::AllOfStage,
             _ => return Err(error()),
         };

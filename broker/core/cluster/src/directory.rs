@@ -33,12 +33,14 @@ use std::sync::Arc;
 use posthorn_types::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use posthorn_types::message::topic::TopicId;
 
-use super::assignments::{Assignment, AssignmentChange, Assignments, PartitionId};
+use super::assignments::{Assignment, Assignments, PartitionId};
 use super::entries::{Entries, StageKey};
 use super::orphan_scan::OrphanScan;
 use super::shard::Shard;
 use crate::bans::{Ban, BanKey, Bans, Full};
-use crate::gaps::marks::{GapMark, GapMarkChange, GapMarks};
+pub use crate::command::{Applied, BanChange, Command, TopicChange, Update};
+use crate::deployments::Deployments;
+use crate::gaps::marks::{GapMark, GapMarks};
 
 pub use super::shard::{Context, Entry, StoredEntry};
 use super::topic_set::TopicSet;
@@ -62,6 +64,7 @@ pub struct Directory {
     assignments: Assignments,
     entries: Entries,
     bans: Bans,
+    deployments: Deployments,
     gap_marks: GapMarks,
 }
 
@@ -80,89 +83,6 @@ pub struct Run {
     pub evicted_at: Option<u64>,
     connections: u64,
     topics: TopicSet,
-}
-
-/// A run has its first connection of a topic, or has none any more.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TopicChange {
-    pub topic: TopicId,
-    pub is_added: bool,
-}
-
-/// An entry of the replicated log.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Command {
-    /// A node has started or restarted.
-    ///
-    /// If the node's current run uses the same data directory, that run has ended, because the new process has locked
-    /// the directory; it is evicted first. If the current run uses another data directory, it may still be active, and
-    /// the join is rejected until the leader has evicted it. So two processes configured as the same node cannot evict
-    /// each other.
-    Join { run: NodeRun, disk: DiskId, fabric_address: Arc<str> },
-    /// A run has ended: it left, or the leader considers it dead.
-    Evict { run: NodeRun },
-    /// A run's connections and topics have changed.
-    Update { run: NodeRun, update: Update },
-    /// All members support this protocol version: from now on, the log may contain commands that need it.
-    Raise { version: u32 },
-    /// A node is about to lose its membership: because an operator removes it, or because it is absent. Needs version 3.
-    Dismiss { node: NodeId, is_removed: bool },
-    /// A caller of this run changes a ban. Needs [`VERSION_5`].
-    ChangeBans { run: NodeRun, change: Box<BanChange> },
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BanChange {
-    Put(BanKey, Ban),
-    Lift(BanKey),
-}
-
-/// The changes of a run since its last update.
-///
-/// A proposal that timed out may still be committed, and so may its repetition. The directory skips updates that it has
-/// already applied. Otherwise a late `opened` would restore a connection that has been closed.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Update {
-    /// The run's first update has number 1.
-    pub number: u64,
-    pub opened: Vec<(ConnectionId, Context)>,
-    /// New contexts of the run's own connections. Needs [`VERSION_3`].
-    pub amended: Vec<(ConnectionId, Context)>,
-    /// Connections that the run takes over, as their standby.
-    pub taken_over: Vec<ConnectionId>,
-    /// The standbys of the run's own connections.
-    pub standbys: Vec<(ConnectionId, Option<NodeRun>)>,
-    /// The run's own connections, and orphaned ones for which it has called `$disconnect`.
-    pub closed: Vec<ConnectionId>,
-    /// In order: a topic may be added and removed several times.
-    pub topics: Vec<TopicChange>,
-    pub assignments: Vec<AssignmentChange>,
-    /// Needs [`VERSION_5`].
-    pub gap_marks: Vec<GapMarkChange>,
-}
-
-/// The result of a command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Applied {
-    Joined,
-    /// A run with another data directory is current and may still be active. Nothing changed.
-    Occupied {
-        current: u32,
-    },
-    /// The node has already had a run with this or a higher incarnation. Nothing changed.
-    Superseded {
-        latest: u32,
-    },
-    Evicted,
-    Updated,
-    /// The update had been applied before. Nothing changed.
-    Repeated,
-    /// The run is not its node's current run. Nothing changed.
-    Fenced,
-    /// The protocol version is now at least the requested one.
-    Raised,
-    /// The API has no room for a further ban.
-    Full,
 }
 
 /// Everything in a directory except its entries, for a snapshot.
@@ -199,6 +119,7 @@ impl Default for Directory {
             assignments: Assignments::default(),
             entries: Entries::default(),
             bans: Bans::default(),
+            deployments: Deployments::default(),
             gap_marks: GapMarks::default(),
         }
     }
@@ -216,9 +137,13 @@ impl Directory {
             Command::ChangeBans { run, change } if self.is_current(*run) => {
                 self.change_bans(change)
             }
-            Command::Evict { .. } | Command::Update { .. } | Command::ChangeBans { .. } => {
-                Applied::Fenced
+            Command::ChangeDeployments { run, change } if self.is_current(*run) => {
+                self.deployments.apply(change).map_or(Applied::Repeated, |()| Applied::Updated)
             }
+            Command::Evict { .. }
+            | Command::Update { .. }
+            | Command::ChangeBans { .. }
+            | Command::ChangeDeployments { .. } => Applied::Fenced,
             Command::Raise { version } => {
                 self.version = self.version.max(*version);
                 Applied::Raised
@@ -252,6 +177,16 @@ impl Directory {
         self.is_current(run)
             && (self.entries.standbys(stage, run).any(is_missing)
                 || self.indebted_runs().any(is_heir))
+    }
+
+    /// Whether a stage has connections that are open, or whose `$disconnect` is pending.
+    pub fn has_connections(&self, api: &str, stage: &str) -> bool {
+        let stage = StageKey::new(api, stage);
+        self.runs.keys().any(|run| self.entries.standbys(stage, *run).next().is_some())
+    }
+
+    pub fn deployments(&self) -> &Deployments {
+        &self.deployments
     }
 
     pub fn bans(&self) -> &Bans {
@@ -417,6 +352,10 @@ impl Directory {
         self.bans.restore(key, ban);
     }
 
+    pub fn restore_deployments(&mut self, deployments: Deployments) {
+        self.deployments = deployments;
+    }
+
     fn change_bans(&mut self, change: &BanChange) -> Applied {
         match change {
             BanChange::Put(key, ban) => match self.bans.put(key, ban.clone()) {
@@ -569,23 +508,6 @@ impl Run {
 
     pub fn has_topic(&self, topic: TopicId) -> bool {
         self.topics.contains(topic)
-    }
-}
-
-impl Update {
-    /// Number of changes.
-    pub fn len(&self) -> usize {
-        let connections = self.opened.len() + self.taken_over.len() + self.closed.len();
-        connections
-            + self.amended.len()
-            + self.standbys.len()
-            + self.topics.len()
-            + self.assignments.len()
-            + self.gap_marks.len()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
     }
 }
 

@@ -6,6 +6,8 @@ pub mod balance;
 pub mod bans;
 pub mod candidates;
 pub mod cell_link;
+mod command;
+pub mod deployments;
 pub mod directory;
 pub mod drain;
 pub mod election_timer;

@@ -15,6 +15,7 @@ mod chance;
 mod chase;
 mod clients;
 mod coverage;
+mod deployments;
 mod endings;
 mod events;
 mod fabric;

@@ -183,7 +183,9 @@ impl World {
         match command {
             Command::Join { disk, .. } => self.raft.members.contains_key(disk),
             Command::Update { .. } | Command::Evict { .. } | Command::Raise { .. } => true,
-            Command::Dismiss { .. } | Command::ChangeBans { .. } => false,
+            Command::Dismiss { .. }
+            | Command::ChangeBans { .. }
+            | Command::ChangeDeployments { .. } => false,
         }
     }
 

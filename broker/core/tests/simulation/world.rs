@@ -360,6 +360,7 @@ impl World {
         let fenced = match &command {
             Command::Update { run, .. }
             | Command::Evict { run }
+            | Command::ChangeDeployments { run, .. }
             | Command::ChangeBans { run, .. } => !self.truth.is_current(*run),
             Command::Join { .. } | Command::Raise { .. } | Command::Dismiss { .. } => false,
         };

@@ -98,6 +98,13 @@ impl Handshakes {
         }
     }
 
+    /// Whether an address that has no stage here may work later, or at another node.
+    pub fn may_be_deployed(&self, host: &str, path: &str, hub: Option<&str>) -> bool {
+        let lease = self.consensus.lease();
+        let is_current = lease.held().is_some() && !lease.is_behind();
+        self.stages.load().may_be_deployed(host, path, hub, is_current)
+    }
+
     /// Counts a handshake for `posthorn top`, whatever its outcome.
     pub fn count(&self, stage: &Stage, address: IpAddr) {
         self.traffic.on_handshake(&stage.identity.api_id, &stage.identity.name, address);
@@ -115,9 +122,15 @@ impl Handshakes {
             let stages = self.stages.load_full();
             WrongAddress::new(&stages, host, path, hub).record_client(is_sse);
             // The client should try another node.
-            let is_missing = stages.is_missing(hub.unwrap_or(path));
+            let is_missing =
+                stages.is_missing(hub.unwrap_or(path)) || self.may_be_deployed(host, path, hub);
             return if is_missing { Admission::NotReady } else { Admission::UnknownStage };
         };
+        if self.stages.load().is_closing(&stage.identity.api_id, &stage.identity.name) {
+            let cause = "the stage is being removed";
+            stage.on_failure(Some("$connect"), FailureReason::UnknownStage, cause);
+            return Admission::UnknownStage;
+        }
         if self.draining.phase() >= Some(Phase::Closing) {
             return Admission::Draining;
         }
@@ -233,16 +246,16 @@ impl Handshakes {
         async move {
             let mut answer = connected.await;
             let known = bans.stamps(&handle.info, answer.user_id.as_deref());
-            if answer.verdict == Verdict::Accepted {
+            let is_accepted = answer.verdict == Verdict::Accepted;
+            if is_accepted {
                 if answer.groups.is_empty() {
                     answer.groups = of_token;
                 }
                 answer.apply(&stage, joining).await;
             }
             // The backend may have named another user, and a ban may be newer than the first check.
-            if answer.verdict == Verdict::Accepted
-                && let Err(cause) = bans.admit(&handle, token, &known)
-            {
+            // If that ban has already closed the connection, it is also why the joins have failed.
+            if is_accepted && let Err(cause) = bans.admit(&handle, token, &known) {
                 let refusal = handle.read(|own| {
                     refusal_of(cause, &Identity { token, ..own.profile.identity(&handle.info) })
                 });

@@ -67,7 +67,7 @@ pub struct Gateway {
     pub returning: ReturningClients,
     pub cut_off: Arc<CutOff>,
     pub peers: Arc<PeerService>,
-    delivery: Arc<Delivery>,
+    pub(crate) delivery: Arc<Delivery>,
     online: Arc<Online>,
     inbound: Arc<Inbound>,
     disconnects: Arc<DisconnectRetrier>,
@@ -223,6 +223,14 @@ impl Gateway {
 
     pub fn stages(&self) -> Arc<Stages> {
         self.stages.load_full()
+    }
+
+    /// Whether a backend's path may mean a deployed stage that this node does not serve now.
+    pub fn may_lack_stage(&self, host: &str, path: &str) -> bool {
+        let stages = self.stages();
+        let meant = stages.addresses.for_backend(host, path);
+        meant.iter().any(|own| stages.deployed.slot(&own.api, &own.stage).is_some())
+            || self.handshakes.may_be_deployed(host, path, None)
     }
 
     /// Replaces all stages, including those of open connections.

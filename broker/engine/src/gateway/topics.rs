@@ -55,7 +55,8 @@ impl Topics {
 
     /// While definitions change, a stage may have connections although this node does not know it.
     pub fn has_stage(&self, api: &str, stage: &str) -> bool {
-        self.stages.load().named(api, stage).is_some() || {
+        let stages = self.stages.load();
+        stages.named(api, stage).is_some() || stages.deployed.slot(api, stage).is_some() || {
             let all = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone };
             self.consensus
                 .replica()
@@ -79,6 +80,8 @@ impl Topics {
         let mut has_connections = self.has_stage(api, stage);
         if !has_connections {
             self.synchronize(deadline).await?;
+            let served = self.consensus.replica().wait_all_served();
+            tokio::time::timeout_at(deadline.into(), served).await.or(Err(DeliverError::BUSY))?;
             has_connections = self.has_stage(api, stage);
         }
         let id = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone }.id();

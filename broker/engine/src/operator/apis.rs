@@ -11,6 +11,7 @@ use posthorn_auth::scope::Scope;
 use posthorn_config::Config;
 use posthorn_config::api::{Api, Authorization, ClientKind, StageSettings};
 use posthorn_config::definitions::address_in_stage;
+use posthorn_config::deployed::{Catalog, Slot};
 use posthorn_fabric::Peer;
 use posthorn_proto::cluster::v1::{Method, RouteCount, RouteCounts};
 use posthorn_proto::v1::{ApiSummary, Cluster, ListApisResponse, RouteSummary, StageSummary};
@@ -28,6 +29,10 @@ type Counts = BTreeMap<[String; 3], RouteCount>;
 struct Stage<'a> {
     config: &'a Config,
     api: &'a Api,
+    /// The API's definition with masked secrets.
+    written: &'a Value,
+    /// The stage whose hub has the API's ID as its name.
+    short_hub: Option<&'a str>,
     name: &'a str,
     settings: &'a StageSettings,
 }
@@ -43,8 +48,13 @@ impl Operator {
             answer.unwrap_or_default().routes.into_iter().for_each(|count| add(count, &mut counts));
         }
         let config = self.deployment.config();
-        let mut apis: Vec<_> =
-            config.apis.iter().filter_map(|api| summary_of(&config, api, scope, &counts)).collect();
+        let mut apis = Vec::new();
+        let deployed = self.gateway.stages().deployed.clone();
+        for (stage, digest) in stages_of(&config, &deployed) {
+            if scope.covers_stage(&stage.api.id, stage.name) {
+                stage.add_to(&mut apis, digest, &counts);
+            }
+        }
         apis.sort_by(|one, other| one.api_id.cmp(&other.api_id));
         ListApisResponse { apis, missing_node_ids }
     }
@@ -65,6 +75,7 @@ impl Operator {
                 .retain(|api, _| shown.contains(&api.as_str()) || scope.covers_stage(api, ""));
             node.outdated_api_ids.retain(|api| node.api_digests.contains_key(api));
             node.defining_files.clear();
+            node.deployment_problems.retain(|own| scope.covers_stage(&own.api_id, &own.stage));
             if !node.definitions_error.is_empty() {
                 "its log has the reason".clone_into(&mut node.definitions_error);
             }
@@ -99,22 +110,42 @@ fn add(count: RouteCount, counts: &mut Counts) {
     sum.calls_s += count.calls_s;
 }
 
-/// None if none of its stages is in the scope.
-fn summary_of(config: &Config, api: &Api, scope: &Scope, counts: &Counts) -> Option<ApiSummary> {
-    let shown = api.stages.iter().filter(|(name, _)| scope.covers_stage(&api.id, name));
-    let stages: Vec<_> = shown
-        .map(|(name, settings)| Stage { config, api, name, settings }.summary(counts))
-        .collect();
-    let expression = config.definitions.api(&api.id)["route_selection_expression"].as_str();
-    (!stages.is_empty()).then(|| ApiSummary {
-        api_id: api.id.to_string(),
-        digest: config.definitions.api_digests.get(&*api.id).cloned().unwrap_or_default(),
-        route_selection_expression: expression.unwrap_or("$request.body.action").to_owned(),
-        stages,
-    })
+/// All served stages with their digests. Those of one API follow each other.
+fn stages_of<'a>(config: &'a Config, deployed: &'a Catalog) -> Vec<(Stage<'a>, &'a str)> {
+    let mut stages = Vec::new();
+    let mut add = |api: &'a Api, written, short_hub, digest| {
+        for (name, settings) in &api.stages {
+            stages.push((Stage { config, api, written, short_hub, name, settings }, digest));
+        }
+    };
+    for api in &config.apis {
+        let digest = config.definitions.api_digests.get(&*api.id).map_or("", String::as_str);
+        add(api, config.definitions.api(&api.id), api.hub_stage().map(|(name, _)| &**name), digest);
+    }
+    for Slot { stored, compiled, .. } in deployed.slots() {
+        if let Some(own) = compiled {
+            add(&own.api, &own.masked, deployed.short_hub(&stored.api), &stored.digest);
+        }
+    }
+    stages
 }
 
 impl Stage<'_> {
+    /// A deployed API gets the digest and the expression of its first stage.
+    fn add_to(&self, apis: &mut Vec<ApiSummary>, digest: &str, counts: &Counts) {
+        let summary = self.summary(counts);
+        let expression = self.written["route_selection_expression"].as_str();
+        match apis.last_mut().filter(|api| *api.api_id == *self.api.id) {
+            Some(api) => api.stages.push(summary),
+            None => apis.push(ApiSummary {
+                api_id: self.api.id.to_string(),
+                digest: digest.to_owned(),
+                route_selection_expression: expression.unwrap_or("$request.body.action").to_owned(),
+                stages: vec![summary],
+            }),
+        }
+    }
+
     fn summary(&self, counts: &Counts) -> StageSummary {
         let kinds = [
             (ClientKind::Plain, "plain"),
@@ -148,7 +179,7 @@ impl Stage<'_> {
             }
         }
         if self.settings.accepts(ClientKind::Hub) {
-            if self.api.hub_stage().is_some_and(|(name, _)| **name == *self.name) {
+            if self.short_hub == Some(self.name) {
                 urls.push(format!("/client/hubs/{id}"));
             } else {
                 urls.push(format!("/client/hubs/{id}.{}", self.name));
@@ -158,7 +189,7 @@ impl Stage<'_> {
     }
 
     fn authorizers(&self) -> Vec<String> {
-        let written = self.config.definitions.api(&self.api.id);
+        let written = self.written;
         let connect = &written["routes"]["$connect"];
         let ids = items(&connect["authorizer_ids"]).chain([&connect["authorizer_id"]]);
         let describe = |id: &str| {
@@ -182,7 +213,7 @@ impl Stage<'_> {
     }
 
     fn routes(&self, counts: &Counts) -> Vec<RouteSummary> {
-        let integrations = &self.config.definitions.api(&self.api.id)["integrations"];
+        let integrations = &self.written["integrations"];
         let mut routes = Vec::new();
         for (key, route) in &self.api.routes {
             let id = [&*self.api.id, self.name, key.as_str()].map(str::to_owned);

@@ -1,8 +1,5 @@
 //! The configuration and the certificates that this node uses, and why it rejects newer files. Reloads write this, and operators
 //! read it.
-//!
-//! Definitions stay in files, and nodes compare a digest of what was written. In the Raft log, they would be a second source
-//! beside git, and need backups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

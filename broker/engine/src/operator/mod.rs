@@ -25,16 +25,18 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use posthorn_consensus::{Consensus, NOT_A_MEMBER, NotReady};
+use posthorn_consensus::{Consensus, NOT_A_MEMBER, NotReady, Started};
 use posthorn_fabric::{ControlService, Fabric, PeerIdentity, Refusal, UploadReader};
 use posthorn_proto::cluster::v1::Method;
 use posthorn_proto::v1::MessageCounts;
+use posthorn_routing::stages::ReloadState;
 use posthorn_runtime::telemetry::Exporter;
 use posthorn_types::ids::{ClusterName, NodeId};
 use prost::Message as _;
 use tokio::sync::Semaphore;
 use tracing::info;
 
+use crate::deployments::{Deployer, Serving};
 use crate::gateway::Gateway;
 use crate::operator::busiest::Scans;
 pub use crate::operator::deployment::Deployment;
@@ -47,6 +49,7 @@ use crate::sessions::tail::TAILS_MAX;
 
 /// Answers operators' requests, and the control calls that other nodes send on behalf of operators.
 pub struct Operator {
+    pub deployer: Deployer,
     cluster: ClusterName,
     consensus: Consensus,
     gateway: Arc<Gateway>,
@@ -95,13 +98,18 @@ impl Operator {
     pub fn new(
         deployment: Arc<Deployment>,
         exporter: Exporter,
-        consensus: Consensus,
+        started: &Started,
         gateway: Arc<Gateway>,
         fabric: Fabric,
-        control: Arc<dyn ControlService>,
+        reload_state: ReloadState,
     ) -> Arc<Operator> {
+        let consensus = started.consensus.clone();
+        let control = started.service.clone();
+        let serving =
+            Serving::new(gateway.clone(), consensus.clone(), deployment.config(), reload_state);
         let started_at = Instant::now();
         Arc::new(Operator {
+            deployer: Deployer::new(gateway.clone(), consensus.clone(), fabric.clone(), serving),
             cluster: deployment.config().cluster.name.clone(),
             deployment,
             recent_routes: RecentRoutes::new(exporter.clone()),
@@ -165,6 +173,7 @@ impl ControlService for Operator {
             Ok(Method::EnforceBan) => Box::pin(async {
                 Ok(self.gateway.bans.version_5.answer(request).await.unwrap_or_default())
             }),
+            Ok(Method::Rollout) => Box::pin(async { Ok(self.deployer.answer(request).await) }),
             Ok(Method::Groups) => {
                 Box::pin(async { Ok(self.own_groups(request).await.encode_to_vec().into()) })
             }

@@ -39,7 +39,10 @@ impl Operator {
         let versions = self.fabric.identity().versions;
         let metrics = &self.gateway.metrics().edge;
         let uptime_ms = self.started_at.elapsed().as_millis();
+        let (deployments_digest, deployment_problems) = self.deployer.serving().status();
         NodeStatus {
+            deployments_digest,
+            deployment_problems,
             node_id: self.consensus.node().0,
             // Filled in by the node that asked, which knows the address.
             address: String::new(),

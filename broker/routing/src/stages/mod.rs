@@ -1,13 +1,15 @@
 //! The stages that this node serves, with their routes, integrations, limits and access logs.
 
 pub mod request_record;
+#[cfg(test)]
+mod tests;
 pub mod wrong_address;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use posthorn_api_gateway::address::{Addresses, Target};
+use posthorn_api_gateway::address::{Addresses, ApiAddresses, Target};
 use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureLog, FailureReason};
 use posthorn_api_gateway::model::RequestModels;
 use posthorn_api_gateway::route::table::{RouteKey, RouteTable};
@@ -22,7 +24,8 @@ use posthorn_config::api::{
     TopicRules,
 };
 use posthorn_config::aws::AwsSettings;
-use posthorn_config::definitions::{Definitions, address_in_stage};
+use posthorn_config::definitions::address_in_stage;
+use posthorn_config::deployed::Catalog;
 use posthorn_config::principals::{HubKey, PrincipalSettings};
 use posthorn_integration::egress::EgressPolicy;
 use posthorn_integration::key_sets::KeySets;
@@ -33,6 +36,7 @@ use posthorn_runtime::telemetry::{
 use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
 use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_types::ids::ConnectionId;
+use serde_json::Value;
 
 use crate::auth::StageIdentity;
 use crate::auth::api_keys::ApiKeys;
@@ -43,8 +47,11 @@ use crate::auth::token_groups::TokenGroups;
 use crate::hub_names::HubNames;
 use crate::stages::request_record::StageLog;
 
-/// All stages of all APIs, built from one version of the configuration.
+/// All stages of all APIs, built from one version of the configuration and of the deployments.
 pub struct Stages {
+    pub deployed: Arc<Catalog>,
+    /// Whether the cluster may have deployed stages.
+    has_grants: bool,
     pub addresses: Arc<Addresses>,
     pub hub_names: HubNames,
     /// The APIs of which this node has no valid file. Other nodes may serve them.
@@ -112,6 +119,7 @@ pub struct Stage {
     /// By the ID of the integration, with masked secrets. Mocks have none.
     integration_addresses: BTreeMap<Arc<str>, String>,
     failures: Arc<Mutex<FailureLog>>,
+    definition: Arc<Api>,
     /// Where the last client connected.
     last_endpoint: Mutex<Option<Arc<Endpoint>>>,
 }
@@ -182,6 +190,17 @@ impl ReloadState {
 
 impl Stages {
     pub fn new(config: &Config, reload_state: &ReloadState, metrics: &Arc<Metrics>) -> Stages {
+        Stages::with_deployed(config, Arc::default(), None, reload_state, metrics)
+    }
+
+    /// Takes the unchanged stages from `previous`, which must have the same configuration.
+    pub fn with_deployed(
+        config: &Config,
+        deployed: Arc<Catalog>,
+        previous: Option<&Stages>,
+        reload_state: &ReloadState,
+        metrics: &Arc<Metrics>,
+    ) -> Stages {
         let ReloadState { throttles, usage, .. } = reload_state;
         let account = config.account_throttle;
         let account = account.map(|throttle| throttles.limiter(BucketKey::Account, throttle));
@@ -189,32 +208,30 @@ impl Stages {
         usage.lock().retain(&plans);
         let clients = &reload_state.clients(&config.aws);
         let (account, plans, principals) = (&account, &plans, &config.principals);
-        let definitions = &config.definitions;
-        let maker = StageBuilder {
-            reload_state,
-            clients,
-            metrics,
-            account,
-            plans,
-            principals,
-            definitions,
-        };
-        let by_api = config.apis.iter().map(|api| (api.id.clone(), maker.stages_of(api)));
-        let by_api = by_api.collect();
-        throttles.forget_unused();
-        reload_state.integrations.lock().retain(|_, made| made.integration.strong_count() > 0);
-        reload_state.populations.lock().retain(|_, population| population.is_shared());
-        let hub_keys = HubKeys::new(principals);
+        let maker =
+            StageBuilder { reload_state, clients, metrics, account, plans, principals, previous };
+        let of_files = config.apis.iter().map(|api| (api, config.definitions.api(&api.id)));
+        let compiled = deployed.slots().filter_map(|slot| slot.compiled.as_deref());
+        let mut by_api = BTreeMap::<_, BTreeMap<_, _>>::new();
         let mut history_shares = BTreeMap::new();
-        for api in &config.apis {
+        for (api, written) in of_files.chain(compiled.map(|own| (&own.api, &own.masked))) {
+            by_api.entry(api.id.clone()).or_default().extend(maker.stages_of(api, written));
             history_shares.extend(api.history_bytes_max.map(|bytes| (api.id.clone(), bytes)));
             // The series exists before the first history.
             api_history_bytes(&api.id).increment(0);
         }
+        throttles.forget_unused();
+        reload_state.integrations.lock().retain(|_, made| made.integration.strong_count() > 0);
+        reload_state.populations.lock().retain(|_, population| population.is_shared());
+        let hub_keys = HubKeys::new(principals);
+        let mut hub_names = HubNames::of(&config.apis);
+        hub_names.add_deployed(&deployed);
         Stages {
-            addresses: config.addresses.clone(),
+            addresses: Arc::new(addresses_of(config, &deployed)),
+            deployed,
+            has_grants: !config.grants.is_empty(),
             missing_apis: config.verdicts.missing_apis.clone(),
-            hub_names: HubNames::of(&config.apis),
+            hub_names,
             account: account.clone(),
             by_api,
             history_shares,
@@ -276,6 +293,40 @@ impl Stages {
             && self.missing_apis.iter().any(|missing| missing.eq_ignore_ascii_case(api))
     }
 
+    /// Whether an address that leads to no stage here may be that of a deployed one. Its caller
+    /// should try again. A node that is not `current` may lack any deployment.
+    pub fn may_be_deployed(
+        &self,
+        host: &str,
+        path: &str,
+        hub: Option<&str>,
+        is_current: bool,
+    ) -> bool {
+        self.has_grants && !is_current || self.why_unserved(host, path, hub).is_some()
+    }
+
+    /// `None` unless the address belongs to a granted or deployed API that this node does not serve.
+    fn why_unserved(&self, host: &str, path: &str, hub: Option<&str>) -> Option<&'static str> {
+        let target = match hub {
+            Some(hub) => self.hub_names.stage(hub).cloned(),
+            None => self.addresses.resolve(host, path).map(|(target, _)| target),
+        };
+        let slot = target.as_ref().and_then(|own| self.deployed.slot(&own.api, &own.stage));
+        if slot.is_some_and(|slot| slot.compiled.is_none()) {
+            return Some(
+                "this node cannot serve the deployment: `posthorn cluster status` says why",
+            );
+        }
+        let named = hub.unwrap_or(path).trim_start_matches('/').split(['/', '.']).next();
+        let api = target.as_ref().map(|target| &*target.api).or(named)?;
+        self.deployed.missing.contains(api).then_some("the API has a grant, but no deployment")
+    }
+
+    /// Whether a deployed stage is being removed, and so takes no new clients.
+    pub fn is_closing(&self, api: &str, stage: &str) -> bool {
+        self.deployed.slot(api, stage).is_some_and(|slot| slot.stored.is_closing)
+    }
+
     pub fn has_api(&self, api: &str) -> bool {
         self.by_api.contains_key(api)
     }
@@ -318,13 +369,18 @@ struct StageBuilder<'a> {
     account: &'a Option<Limiter>,
     plans: &'a Arc<UsagePlans>,
     principals: &'a Arc<PrincipalSettings>,
-    definitions: &'a Definitions,
+    previous: Option<&'a Stages>,
 }
 
 impl StageBuilder<'_> {
-    fn stages_of(&self, api: &Api) -> BTreeMap<Arc<str>, Arc<Stage>> {
-        let stages = api.stages.iter();
-        stages.map(|(name, settings)| (name.clone(), self.stage(api, name, settings))).collect()
+    /// `written` is the API's definition with masked secrets.
+    fn stages_of(&self, api: &Arc<Api>, written: &Value) -> BTreeMap<Arc<str>, Arc<Stage>> {
+        let stage = |(name, settings): (&Arc<str>, _)| {
+            let previous = self.previous.and_then(|all| all.named(&api.id, name));
+            let unchanged = previous.filter(|own| Arc::ptr_eq(&own.definition, api)).cloned();
+            (name.clone(), unchanged.unwrap_or_else(|| self.stage(api, written, name, settings)))
+        };
+        api.stages.iter().map(stage).collect()
     }
 
     /// The access keys of the principals whose clients may connect to a stage.
@@ -377,19 +433,21 @@ impl StageBuilder<'_> {
         }
     }
 
-    fn integration_addresses(
-        &self,
-        api: &Api,
-        stage: &StageSettings,
-    ) -> BTreeMap<Arc<str>, String> {
-        let written = &self.definitions.api(&api.id)["integrations"];
+    fn integration_addresses(api: &Value, stage: &StageSettings) -> BTreeMap<Arc<str>, String> {
+        let written = &api["integrations"];
         let addresses = stage.integrations.keys().map(|id| {
             (id.clone(), address_in_stage(&written[&**id]["integration_uri"], &stage.variables))
         });
         addresses.filter(|(_, address)| !address.is_empty()).collect()
     }
 
-    fn stage(&self, api: &Api, name: &Arc<str>, settings: &StageSettings) -> Arc<Stage> {
+    fn stage(
+        &self,
+        api: &Arc<Api>,
+        written: &Value,
+        name: &Arc<str>,
+        settings: &StageSettings,
+    ) -> Arc<Stage> {
         let clients = self.clients;
         let integrations = settings.integrations.iter().map(|(id, settings)| {
             let reload_key = [api.id.clone(), name.clone(), id.clone()];
@@ -449,7 +507,8 @@ impl StageBuilder<'_> {
                 log: self.metrics.access_logs.open(&destination(written)),
                 format: written.format.clone(),
             }),
-            integration_addresses: self.integration_addresses(api, settings),
+            integration_addresses: Self::integration_addresses(written, settings),
+            definition: api.clone(),
             failures: self.reload_state.failures.clone(),
             last_endpoint: Mutex::default(),
         })
@@ -469,66 +528,21 @@ impl Stage {
     }
 }
 
-fn destination(settings: &AccessLogSettings) -> Destination {
-    settings.file.clone().map_or(Destination::Stdout, Destination::File)
+/// Includes the deployed stages that the node cannot serve, so that their clients reach no other.
+fn addresses_of(config: &Config, deployed: &Catalog) -> Addresses {
+    let mut addresses = Addresses::clone(&config.addresses);
+    for (api, stages) in &deployed.apis {
+        let grant = config.grants.of(api);
+        let own = ApiAddresses {
+            stages: stages.keys().cloned().collect(),
+            is_execute_api_endpoint_disabled: grant
+                .is_some_and(|own| own.disable_execute_api_endpoint),
+        };
+        addresses.add_deployed(api.clone(), own);
+    }
+    addresses
 }
 
-#[cfg(test)]
-mod tests {
-    use posthorn_runtime::telemetry::Registry;
-
-    use super::*;
-
-    #[test]
-    fn an_integration_with_unchanged_settings_is_reused() {
-        let metrics = Arc::new(Metrics::new(&mut Registry::default()));
-        let first = config("eu-west-1", "a", "a");
-        let reload_state = ReloadState::new(first.aws.clone(), EgressPolicy::default());
-        let mut before = Stages::new(&first, &reload_state, &metrics);
-        for (region, one, two, kept) in [
-            ("eu-west-1", "a", "a", [true, true]),
-            ("eu-west-1", "b", "a", [false, true]),
-            ("eu-west-1", "b", "b", [true, false]),
-            ("us-east-1", "b", "b", [false, false]),
-        ] {
-            let after = Stages::new(&config(region, one, two), &reload_state, &metrics);
-            let is_kept = |key| Arc::ptr_eq(&integration(&before, key), &integration(&after, key));
-            assert_eq!(["one", "two"].map(is_kept), kept, "{region} {one} {two}");
-            before = after;
-        }
-        assert_eq!(reload_state.integrations.lock().len(), 2);
-    }
-
-    fn integration(stages: &Stages, key: &str) -> Arc<Integration> {
-        let message =
-            posthorn_types::connection::message::Message::text(format!("{{\"action\":\"{key}\"}}"));
-        match stages.by_api["chat"]["dev"].routes.select(&message) {
-            posthorn_api_gateway::route::table::Selected::Route { value, .. } => {
-                value.integration.clone()
-            }
-            _ => panic!("{key} is no route"),
-        }
-    }
-
-    fn config(region: &str, one: &str, two: &str) -> Config {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("node.yaml");
-        let text = format!(
-            "node: {{ id: 0, data_dir: data }}\n\
-             cluster: {{ name: test, initial_voters: [{{ id: 0, address: 'a:1' }}] }}\n\
-             fabric: {{ advertise: 'a:1', ca_file: a, cert_file: a, key_file: a }}\n\
-             edge: {{ listen: '127.0.0.1:0' }}\n\
-             api: {{ listen: '127.0.0.1:0' }}\n\
-             aws: {{ region: {region} }}\n\
-             apis:\n  chat:\n    route_selection_expression: $request.body.action\n    routes:\n      \
-             one: {{ target: integrations/one }}\n      two: {{ target: integrations/two }}\n    \
-             integrations:\n      \
-             one: {{ integration_type: HTTP_EVENT, integration_uri: 'http://one/{one}' }}\n      \
-             two:\n        integration_type: HTTP_EVENT\n        \
-             integration_uri: 'http://two/${{stageVariables.two}}'\n    \
-             stages: {{ dev: {{ stage_variables: {{ two: {two} }} }} }}\n"
-        );
-        std::fs::write(&path, text).expect("a file");
-        Config::load(&path).expect("the configuration is valid")
-    }
+fn destination(settings: &AccessLogSettings) -> Destination {
+    settings.file.clone().map_or(Destination::Stdout, Destination::File)
 }

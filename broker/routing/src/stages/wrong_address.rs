@@ -76,6 +76,9 @@ impl<'a> WrongAddress<'a> {
         if self.stages.is_missing(self.hub.unwrap_or(self.path)) {
             return "this node rejects the API's file, and has no earlier version";
         }
+        if let Some(cause) = self.stages.why_unserved(self.host, self.path, self.hub) {
+            return cause;
+        }
         match self.hub {
             Some(hub) if self.stages.has_api(hub) => {
                 "the API has several stages, so the hub's name needs one"

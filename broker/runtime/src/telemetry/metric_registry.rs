@@ -268,7 +268,8 @@ impl Exporter {
         let memory = MemoryLimits::find().usage().unwrap_or_default();
         metrics::gauge!(MEMORY_USED).set(memory.bytes as f64);
         metrics::gauge!(MEMORY_LIMIT).set(memory.bytes_max as f64);
-        self.render_recorded() + &super::loaded_files::rendered()
+        super::deployments::without_removed(self.render_recorded())
+            + &super::loaded_files::rendered()
     }
 
     /// Does not measure the process first, which would list each open socket.

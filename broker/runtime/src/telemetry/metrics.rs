@@ -570,6 +570,7 @@ const CERTIFICATES_EXPIRE: &str = "posthorn_certificate_expiry_timestamp_seconds
 impl ReloadMetrics {
     fn new(registry: &mut Registry) -> ReloadMetrics {
         super::loaded_files::describe(registry);
+        super::deployments::describe(registry);
         registry.describe_gauges(
             CERTIFICATES_EXPIRE,
             vec![("section", Values::Closed(vec!["fabric", "edge.tls", "api.tls", "integrations"]))],

@@ -13,13 +13,14 @@
 use std::io::{self, Read, Write};
 
 use bytes::Bytes;
+use posthorn_cluster::deployments::Deployments;
 use posthorn_cluster::directory::{Directory, Header, RestoreError};
 use posthorn_proto::cluster::v1 as proto;
 use posthorn_types::message::topic::TopicId;
 use prost::Message as _;
 
 use crate::raft::types::SnapshotMeta;
-use crate::wire::{Wire, WireError};
+use crate::wire::{Wire, WireError, deployments};
 
 /// The last byte is the format's version.
 const MAGIC: [u8; 8] = *b"PHSNAP\0\x01";
@@ -115,6 +116,11 @@ pub(super) fn write(
         let block = proto::SnapshotBlock { bans: bans.collect(), ..Default::default() };
         write_block(file, Kind::Entries, &block)?;
     }
+    for part in deployments::blocks_of(directory.deployments()) {
+        entries += 1;
+        let block = proto::SnapshotBlock { deployments: Some(part), ..Default::default() };
+        write_block(file, Kind::Entries, &block)?;
+    }
     write_block(file, Kind::End, &proto::SnapshotEnd { entries })
 }
 
@@ -123,6 +129,7 @@ pub(super) fn read(file: impl Read) -> Result<(SnapshotMeta, Directory), ReadErr
     let mut blocks = Blocks::new(file)?;
     let (meta, header) = blocks.header()?;
     let mut directory = Directory::restore(header).map_err(damaged)?;
+    let mut deployed = Deployments::default();
     let mut found = 0;
     loop {
         let (kind, payload) = blocks.next()?;
@@ -139,6 +146,10 @@ pub(super) fn read(file: impl Read) -> Result<(SnapshotMeta, Directory), ReadErr
                     directory.restore_ban(key, ban);
                     found += 1;
                 }
+                if let Some(part) = block.deployments {
+                    deployments::add_block(&mut deployed, part).map_err(damaged)?;
+                    found += 1;
+                }
                 if let Some(proto::RunTopics { run, topics }) = block.topics {
                     let missing = WireError::Missing { message: "RunTopics", field: "run" };
                     let run = run.ok_or_else(|| damaged(missing))?;
@@ -153,6 +164,7 @@ pub(super) fn read(file: impl Read) -> Result<(SnapshotMeta, Directory), ReadErr
                     return Err(damaged(SnapshotDamage::Count { expected, found }));
                 }
                 blocks.finish()?;
+                directory.restore_deployments(deployed);
                 return Ok((meta, directory));
             }
             Kind::Header => return Err(damaged(SnapshotDamage::Block(blocks.read - 1))),

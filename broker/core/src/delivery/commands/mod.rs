@@ -11,13 +11,13 @@ use std::sync::Arc;
 use posthorn_session::Session;
 use posthorn_session::messages::outgoing::Outgoing;
 use posthorn_session::profile::Profile;
-use posthorn_types::connection::CloseCause;
+use posthorn_types::connection::{CloseCause, CloseFrame};
 use posthorn_types::message::command::{Change, Command, PermissionCommand};
 use posthorn_types::message::history::{Position, Replay};
 use posthorn_types::message::member_view::MemberEvent;
 use posthorn_types::message::outcome::{Answered, CommandResult, DeliverError, Outcome};
 use posthorn_types::message::permissions::{Permission, PermissionAction, TooManyExceptions};
-use posthorn_types::message::topic::Audience;
+use posthorn_types::message::topic::{Audience, Topic};
 
 use crate::delivery::commands::ending::Ending;
 use crate::delivery::commands::joining::{Joining, NewConnection};
@@ -25,7 +25,7 @@ use crate::delivery::finished::calls::FinishedCalls;
 use crate::delivery::finished::closes::{FinalClose, FinalCloses};
 use crate::delivery::history::newest::Newest;
 use crate::delivery::history::readers::Readers;
-use crate::delivery::host::{Host, Responder, Then};
+use crate::delivery::host::{BoxThen, Host, Responder, Then};
 use crate::delivery::interest::Interest;
 use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
@@ -81,6 +81,22 @@ impl<H: Host> Commands<H> {
         let audiences = handle.read(|session| session.profile.audiences(&handle.info));
         let groups = handle.info.groups().map(Arc::from).chain(groups).map(Audience::Group);
         Joining::begin(self, handle.clone(), audiences.into_iter().chain(groups))
+    }
+
+    /// Closes this node's members of a topic as a backend would, and continues with their number.
+    pub fn close_members(self: &Arc<Self>, topic: &Topic, frame: CloseFrame, then: BoxThen<u64>) {
+        let this = self.clone();
+        let command = Command::Change(Change::Close(frame));
+        let close = move |all: &mut Tally<u64>, handle: Arc<Handle<H>>| {
+            if !handle.read(|session| session.is_copy() || session.has_moved()) {
+                let own = all.split();
+                let count =
+                    move |closed: Answered| own.add(|sum| *sum += u64::from(closed.is_ok()));
+                this.apply(&handle, &command, Box::new(count));
+            }
+        };
+        let members = self.local.members.of(topic).into_iter();
+        self.local.repairing.fold(members, Tally::new(0, then), close, Tally::finish);
     }
 
     /// Applies a backend's command. It takes effect before this returns, unless it is an [`Ending`].

@@ -162,7 +162,10 @@ pub(super) fn page_of(topic: TopicId, start: Start, reply: Reply) -> Page {
         // A message that waits must not keep the whole reply in memory.
         decode_with_version(Bytes::copy_from_slice(body), position, versions.next().unwrap_or(0))
     });
-    let values =
-        is_snapshot.map(|is_snapshot| PageOfValues { is_snapshot, next: next_key.map(Arc::from), offsets: reply.offsets });
+    let values = is_snapshot.map(|is_snapshot| PageOfValues {
+        is_snapshot,
+        next: next_key.map(Arc::from),
+        offsets: reply.offsets,
+    });
     Page { from, last, has_ended, gap, messages: messages.collect(), values }
 }

@@ -1,5 +1,5 @@
-//! Receives the report that histories may lack messages of another cell. Their readers then get a reset. Reports are sent only
-//! while one of the two cells has nodes of release 0.6.
+//! Changes many histories of a stage. They are deleted if the stage is removed. Or their readers get a reset, after the report that
+//! messages of another cell may be missing. Reports are sent only while one of the two cells has nodes of release 0.6.
 //!
 //! One renewal is on its way at a time, so that a stage with many histories does not flood their standbys.
 
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_cluster::assignments::{PartitionId, partition_of};
-use posthorn_cluster::directory::VERSION_5;
+use posthorn_cluster::directory::{Directory, VERSION_5};
 use posthorn_cluster::gaps::Missed;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::outcome::DeliverError;
@@ -54,6 +54,17 @@ impl<H: Host> Renewals<H> {
         }
         let left = renewals_of(stage, missed);
         self.clone().send_next(Job { left, renewed: 0, deadline, then: Box::new(then) });
+    }
+
+    /// Like [`Renewals::renew`], but deletes all histories of a deployed stage that is being removed.
+    pub fn delete_all(
+        self: &Arc<Self>,
+        stage: &Topic,
+        deadline: Instant,
+        then: BoxThen<Result<u64, DeliverError>>,
+    ) {
+        let left = first_pages(stage).map(|page| Renewal { deletes: true, ..page }).collect();
+        self.clone().send_next(Job { left, renewed: 0, deadline, then });
     }
 
     fn send_next(self: Arc<Self>, mut job: Job) {
@@ -106,8 +117,7 @@ impl Job {
 fn renewals_of(stage: &Topic, missed: Missed) -> Vec<Renewal> {
     let of = |id: PartitionId| Renewal { partition: id.into(), ..Renewal::default() };
     let Missed::Topics(audiences) = missed else {
-        let first_page = |id| Renewal { after: Some(stage.into()), ..of(id) };
-        return (0..=PartitionId::MAX).map(first_page).collect();
+        return first_pages(stage).collect();
     };
     let mut by_partition = BTreeMap::<_, Vec<Name>>::new();
     for audience in audiences {
@@ -118,4 +128,15 @@ fn renewals_of(stage: &Topic, missed: Missed) -> Vec<Renewal> {
         names.chunks(PAGE_MAX).map(move |page| Renewal { topics: page.to_vec(), ..of(*id) })
     });
     pages.collect()
+}
+
+fn first_pages(stage: &Topic) -> impl Iterator<Item = Renewal> {
+    let page = Renewal { after: Some(stage.into()), ..Renewal::default() };
+    (0..=PartitionId::MAX).map(move |id| Renewal { partition: id.into(), ..page.clone() })
+}
+
+pub(crate) fn is_for_open_stage(renewal: &Renewal, directory: &Directory) -> bool {
+    let topic = renewal.after.as_ref().map(Topic::from);
+    let stage = topic.and_then(|topic| directory.deployments().stage(&topic.api, &topic.stage));
+    stage.is_some_and(|stage| stage.closing_since.is_none())
 }

@@ -123,7 +123,11 @@ impl Writer<'_> {
         let outcomes =
             call.entries.iter_mut().map(|entry| self.append(here, entry).into()).collect();
         if call.deletes {
-            self.delete();
+            self.added.extend(delete(
+                self.history,
+                self.circumstances.now,
+                self.circumstances.unique,
+            ));
         }
         if let Some(values) = &mut self.history.values
             && !self.circumstances.is_copying
@@ -214,18 +218,23 @@ impl Writer<'_> {
         let has_room = is_affordable && values.has_room(self.history.retention, &key.name, bytes);
         has_room.then_some(()).ok_or(Verdict::NoRoom)
     }
+}
 
-    /// Readers must drop deleted values, too. So the deletion takes an offset, which puts them all before the horizon.
-    fn delete(&mut self) {
-        let history = &mut *self.history;
-        history.delete();
-        let Some(values) = &mut history.values else { return };
-        values.advance_horizon(history.last + 1);
-        let deletion = Entry { key: (self.circumstances.unique)(), ..Entry::default() };
-        history.push(self.circumstances.now, &deletion);
-        history.is_in_doubt = true;
-        self.added.push(deletion);
-    }
+/// Readers must drop deleted values, too. So the deletion takes an offset, which puts them all before the horizon.
+fn delete(history: &mut History, now: u32, unique: impl FnOnce() -> u64) -> Option<Entry> {
+    history.delete();
+    history.values.as_mut()?.advance_horizon(history.last + 1);
+    let deletion = Entry { key: unique(), ..Entry::default() };
+    history.push(now, &deletion);
+    history.is_in_doubt = true;
+    Some(deletion)
+}
+
+/// Deletes a history whose stage is removed. Returns the change for the standby.
+pub(super) fn discard(topic: &Topic, history: &mut History, now: u32, key: u64) -> Part {
+    let from = history.last;
+    let added = delete(history, now, || key).into_iter().collect();
+    Part { deletes: true, ..history.part(topic, from, added) }
 }
 
 /// Returns the change for the standby.

@@ -57,6 +57,10 @@ impl<H: Host> Partitions<H> {
         let Ok(id) = PartitionId::try_from(renewal.partition) else {
             return then(Verdict::Refused.into());
         };
+        // A late request must not touch a stage that was deployed again.
+        if renewal.deletes && self.host.directory(|all| renewals::is_for_open_stage(renewal, all)) {
+            return then(Verdict::Done.into());
+        }
         let now = self.seconds();
         let has_gap_entries = self.history.cells.is_upgraded();
         let refused = self.with_partition(id, |partition| {
@@ -67,7 +71,9 @@ impl<H: Host> Partitions<H> {
             for topic in &topics {
                 let unique = self.history.unique(run);
                 let part = partition.store.with(topic, |history| {
-                    if has_gap_entries {
+                    if renewal.deletes {
+                        Some(calls::discard(topic, history, now, unique))
+                    } else if has_gap_entries {
                         add_gap(topic, history, now, unique)
                     } else {
                         renew(topic, history, unique)

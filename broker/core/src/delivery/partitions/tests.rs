@@ -51,7 +51,7 @@ fn a_renewal_pages_through_one_stage_and_keeps_only_keys_and_ends() {
     });
     let mut after = Some((&Topic { stage: "x".into(), ..group("") }).into());
     for count in [64, 6] {
-        let renewal = Renewal { partition: id.into(), topics: Vec::new(), after };
+        let renewal = Renewal { partition: id.into(), after, ..Renewal::default() };
         node.partitions.on_renewal(HERE, &renewal, results.map(|reply: Reply| reply.renewed));
         let mut renewed = results.take().remove(0);
         assert_eq!(renewed.len(), count);

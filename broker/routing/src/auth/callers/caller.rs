@@ -162,6 +162,11 @@ impl Caller {
         principal.as_ref().map_or(!may_be_remote, |principal| principal.may_read_metrics())
     }
 
+    /// `None` for an anonymous caller.
+    pub fn principal(&self) -> Option<Arc<Principal>> {
+        self.state.lock().rights.principal.clone()
+    }
+
     pub fn name(&self) -> &str {
         self.name.as_deref().unwrap_or("anyone")
     }
@@ -212,7 +217,7 @@ impl Rights {
     }
 
     fn may_anonymously(&self, verb: Verb) -> bool {
-        !verb.is_of_operators() || !self.may_be_remote
+        !(verb.is_of_operators() || verb == Verb::Deploy) || !self.may_be_remote
     }
 
     fn may_administer(&self) -> bool {

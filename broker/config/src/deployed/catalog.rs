@@ -1,0 +1,210 @@
+//! The deployed stages as one node has compiled them.
+//!
+//! A stage is compiled again only if its document, its grant or one of its secrets has changed. If
+//! that fails, the node does not serve it: an earlier deployment could lack its authorizer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::Config;
+use crate::api::short_hub_of;
+use crate::aws::AwsSettings;
+use crate::deployed::compile::{Compiled, compile};
+use crate::deployed::document::Document;
+use crate::deployed::review::lists_hub;
+use crate::findings::ConfigErrors;
+use crate::grants::Grant;
+use crate::previous::Previous;
+use crate::source::{self, Texts};
+
+#[derive(Default)]
+pub struct Catalog {
+    /// The stages of each API that no file hides.
+    pub apis: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Slot>>,
+    pub hidden: BTreeSet<Arc<str>>,
+    /// The APIs that a grant names, and that have neither a deployment nor a file.
+    pub missing: BTreeSet<Arc<str>>,
+}
+
+/// A stage with its current document, as the cluster stores them.
+#[derive(Clone)]
+pub struct StoredStage {
+    pub api: Arc<str>,
+    pub name: Arc<str>,
+    pub format: u32,
+    pub text: Arc<str>,
+    pub digest: Arc<str>,
+    pub is_closing: bool,
+}
+
+/// One stage, and all that it was compiled from.
+#[derive(Clone)]
+pub struct Slot {
+    pub stored: StoredStage,
+    /// `None` if the node cannot serve the stage.
+    pub compiled: Option<Arc<Compiled>>,
+    /// Why the last compilation has failed. It quotes no values.
+    error: Option<String>,
+    lists_hub: bool,
+    grant: Option<Arc<Grant>>,
+    aws: Arc<AwsSettings>,
+    /// The content of each file that it names, if that could be read.
+    seen: BTreeMap<PathBuf, Option<String>>,
+    /// The last valid contents of these files.
+    secrets: Texts,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    pub api: Arc<str>,
+    /// Empty if it concerns the whole API.
+    pub stage: Arc<str>,
+    pub kind: ProblemKind,
+    pub text: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProblemKind {
+    Unserved,
+    Missing,
+    Secret,
+    Hidden,
+    Export,
+}
+
+impl Catalog {
+    /// Blocks while it compiles.
+    #[must_use]
+    pub fn updated(&self, config: &Config, stages: impl Iterator<Item = StoredStage>) -> Catalog {
+        let mut new = Catalog::default();
+        for stored in stages {
+            if config.has_file_for(&stored.api) {
+                new.hidden.insert(stored.api);
+                continue;
+            }
+            let slot = match self.slot(&stored.api, &stored.name) {
+                Some(old) if old.is_current(&stored, config) => Slot { stored, ..old.clone() },
+                old => Slot::compile(stored, config, old),
+            };
+            let stages = new.apis.entry(slot.stored.api.clone()).or_default();
+            stages.insert(slot.stored.name.clone(), slot);
+        }
+        for grant in config.grants.all().filter(|grant| grant.prefix().is_none()) {
+            if !new.apis.contains_key(&*grant.apis) && !config.has_file_for(&grant.apis) {
+                new.missing.insert(grant.apis.as_str().into());
+            }
+        }
+        new
+    }
+
+    pub fn slot(&self, api: &str, stage: &str) -> Option<&Slot> {
+        self.apis.get(api)?.get(stage)
+    }
+
+    pub fn slots(&self) -> impl Iterator<Item = &Slot> {
+        self.apis.values().flat_map(BTreeMap::values)
+    }
+
+    /// The stage whose hub has the API's ID as its name, even if the node cannot serve it.
+    pub fn short_hub(&self, api: &str) -> Option<&str> {
+        let stages = self.apis.get(api)?.iter().map(|(name, slot)| (&**name, slot.lists_hub));
+        short_hub_of(&stages.collect::<Vec<_>>())
+    }
+
+    /// Blocks while it reads them.
+    pub fn have_secrets_changed(&self) -> bool {
+        self.slots().any(Slot::have_secrets_changed)
+    }
+
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut problems: Vec<_> = self.slots().filter_map(Slot::problem).collect();
+        for (apis, kind, text) in [
+            (&self.missing, ProblemKind::Missing, "it has a grant, but no deployment"),
+            (&self.hidden, ProblemKind::Hidden, "a file with the same ID hides its deployments"),
+        ] {
+            let of = |api| Problem { api, stage: "".into(), kind, text: text.to_owned() };
+            problems.extend(apis.iter().cloned().map(of));
+        }
+        problems
+    }
+}
+
+impl Slot {
+    fn compile(stored: StoredStage, config: &Config, old: Option<&Slot>) -> Slot {
+        let document = Document::stored(&stored.api, stored.format, &stored.text);
+        let name = stored.name.clone();
+        let mut slot = Slot {
+            grant: config.grants.of(&stored.api).cloned(),
+            stored,
+            compiled: None,
+            error: Some("its document has the format of a later release".to_owned()),
+            lists_hub: false,
+            aws: config.aws.clone(),
+            seen: BTreeMap::new(),
+            secrets: old.map(|old| old.secrets.clone()).unwrap_or_default(),
+        };
+        let Some(document) = document else { return slot };
+        slot.lists_hub = lists_hub(&document.api()["stages"][&*name]);
+        let attempt = |instead| source::noting_files(instead, || compile(&document, &name, config));
+        let (result, notes) = attempt(Texts::default());
+        let summary = |errors: &ConfigErrors| errors.summary().trim_start_matches(": ").to_owned();
+        slot.error = result.as_ref().err().map(summary);
+        for file in notes.files {
+            slot.seen.insert(file.clone(), notes.texts.0.get(&file).cloned());
+        }
+        let with_last_secrets = || {
+            let files = [(PathBuf::new(), slot.secrets.clone())].into();
+            let previous = Previous { files, ..Previous::default() };
+            previous.restore_named(Path::new(""), Texts::default(), |instead| {
+                let (result, notes) = attempt(instead);
+                Some((result.ok()?, notes.texts))
+            })
+        };
+        let valid = result.ok().map(|compiled| (compiled, notes.texts));
+        if let Some((compiled, secrets)) = valid.or_else(with_last_secrets) {
+            // The first attempt may have stopped before some of the files.
+            for file in secrets.0.keys() {
+                slot.seen.entry(file.clone()).or_insert_with(|| source::peek(file).ok());
+            }
+            slot.compiled = Some(Arc::new(compiled));
+            slot.secrets = secrets;
+        }
+        slot
+    }
+
+    fn is_current(&self, stored: &StoredStage, config: &Config) -> bool {
+        self.stored.text == stored.text
+            && self.grant.as_ref() == config.grants.of(&stored.api)
+            && self.aws == config.aws
+            && !self.have_secrets_changed()
+    }
+
+    fn have_secrets_changed(&self) -> bool {
+        self.seen.iter().any(|(file, text)| source::peek(file).ok() != *text)
+    }
+
+    fn problem(&self) -> Option<Problem> {
+        Some(Problem {
+            text: self.error.clone()?,
+            api: self.stored.api.clone(),
+            stage: self.stored.name.clone(),
+            kind: if self.compiled.is_some() { ProblemKind::Secret } else { ProblemKind::Unserved },
+        })
+    }
+}
+
+impl ProblemKind {
+    pub const ALL: [ProblemKind; 5] =
+        [Self::Unserved, Self::Missing, Self::Secret, Self::Hidden, Self::Export];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Unserved => "unserved",
+            Self::Missing => "missing",
+            Self::Secret => "secret",
+            Self::Hidden => "hidden",
+            Self::Export => "export",
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Turns a document into the settings of one stage, within the API's grant.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use crate::Config;
+use crate::api::{Api, ConcurrencyLimits, ParseContext};
+use crate::api_file::RawApiFile;
+use crate::deployed::document::Document;
+use crate::error::{ConfigError, Fault};
+use crate::fence::Fence;
+use crate::findings::{ConfigErrors, Findings};
+use crate::grants::Grant;
+use crate::source;
+
+/// The compiled patterns of all models of a stage share this memory equally.
+const PATTERNS_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+pub struct Compiled {
+    /// The API with only this stage.
+    pub api: Arc<Api>,
+    /// The same as it was written, without credentials.
+    pub masked: Value,
+    pub warnings: Vec<ConfigError>,
+}
+
+/// Blocks, because it reads secrets.
+pub fn compile(
+    document: &Document,
+    stage: &str,
+    config: &Config,
+) -> Result<Compiled, ConfigErrors> {
+    let document = document.for_stage(stage);
+    let findings = Findings::default();
+    let key = format!("apis.{}", document.api_id());
+    let of_api = findings.at(Path::new(""), &key);
+    if document.stages().is_empty() {
+        let rule = "is missing: add the stage to the document, with {} if it has no settings";
+        of_api.error(Fault::new(format!("stages.{stage}"), rule));
+    }
+    let grant = config.grants.of(document.api_id());
+    let grant = of_api.accept(grant.ok_or_else(|| Fault::new("", "has no grant in deployed_apis")));
+    let api = grant.and_then(|grant| {
+        let functions =
+            format!("arn:aws:lambda:{}:{}:function:", config.aws.region, config.aws.account_id);
+        let fence = Fence::Deployed { grant, functions: &functions };
+        let api = validate(&document, fence, config.size.calls(), &findings)?;
+        for warning in api.warnings_of_hub_keys(&config.principals) {
+            findings.at(Path::new(""), "").warn(warning);
+        }
+        of_api.accept(with_grant(api, grant))
+    });
+    let (api, warnings) = findings.finish(api)?;
+    Ok(Compiled { api: Arc::new(api), masked: document.masked(), warnings })
+}
+
+pub(super) fn validate(
+    document: &Document,
+    fence: Fence<'_>,
+    calls: ConcurrencyLimits,
+    findings: &Findings,
+) -> Option<Api> {
+    let report = |fault| findings.at(Path::new(""), "").error(fault);
+    let (written, _) = source::read_tree::<RawApiFile>(document.to_tree(), "", report)?;
+    let (id, written) = written.apis.first_key_value()?;
+    let key = format!("apis.{id}");
+    let context = ParseContext {
+        fence,
+        pattern_bytes_max: PATTERNS_BYTES_MAX / document.patterns().max(1),
+        calls,
+        findings: findings.at(Path::new(""), &key),
+    };
+    Some(Api::validate(id.clone(), written, &context))
+}
+
+/// A document may repeat these settings of its grant, so that a file can be deployed as it is.
+fn with_grant(api: Api, grant: &Grant) -> Result<Api, Fault> {
+    let Grant { history_bytes_max, disable_execute_api_endpoint, .. } = *grant;
+    let rule =
+        "belongs to the grant in deployed_apis: remove it, or ask the operator to set it there";
+    if api.history_bytes_max > history_bytes_max {
+        return Err(Fault::new("history_bytes_max", rule));
+    }
+    if api.disable_execute_api_endpoint && !disable_execute_api_endpoint {
+        return Err(Fault::new("disable_execute_api_endpoint", rule));
+    }
+    Ok(Api { disable_execute_api_endpoint, history_bytes_max, ..api })
+}

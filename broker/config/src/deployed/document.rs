@@ -1,0 +1,227 @@
+//! The document of a deployment: an API file with one API, as JSON without defaults.
+//!
+//! Later releases must compile a stored document with the same meaning. So a stricter check belongs
+//! in [`Document::parse`], which sees only new ones.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use crate::api::read_schema;
+use crate::api_file::RawApiFile;
+use crate::blanks::Blanks;
+use crate::error::{ConfigError, DUPLICATE_KEY, Fault};
+use crate::findings::{ConfigErrors, Findings, Scope};
+use crate::source::{self, Texts};
+use crate::{definitions, schema, yaml};
+
+const ROUTES_MAX: usize = 300;
+/// The limit for the regular expressions of models and integration responses together.
+const PATTERNS_MAX: usize = 600;
+/// These begin the paths that the clients' listener has for itself.
+const RESERVED_IDS: [&str; 3] = ["api", "client", "readyz"];
+/// A status is sent in headers, whose size clients limit.
+const LINES_MAX: usize = 10;
+const LINE_BYTES_MAX: usize = 400;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Document {
+    id: String,
+    api: Value,
+}
+
+impl Document {
+    pub const FORMAT: u32 = 1;
+    pub const BYTES_MAX: usize = 256 * 1024;
+
+    /// Checks a new document in YAML or JSON, as far as that needs no stage. Also returns warnings.
+    pub fn parse(id: &str, text: &str) -> Result<(Document, Vec<ConfigError>), ConfigErrors> {
+        let findings = Findings::default();
+        let whole = findings.at(Path::new(""), "");
+        let tree = whole.accept(tree_of(id, text));
+        let document = tree.and_then(|tree| {
+            let (written, mut tree) = source::read_tree(tree, text, |fault| whole.error(fault))?;
+            schema::warn_of_ignored(&written, &whole);
+            Blanks { schema: &schema::API_FILE, environment: &[], findings: whole }.check(&tree);
+            Some(Document { id: id.to_owned(), api: tree["apis"][id].take() })
+        });
+        document.iter().for_each(|document| document.check_limits(&whole));
+        findings.finish(document)
+    }
+
+    /// A document that [`Document::to_json`] has written. `None` if a later release has.
+    pub fn stored(id: &str, format: u32, text: &str) -> Option<Document> {
+        let mut tree: Value = serde_json::from_str(text).ok()?;
+        let api = tree.get_mut("apis")?.get_mut(id)?.take();
+        (format == Document::FORMAT).then(|| Document { id: id.to_owned(), api })
+    }
+
+    /// The APIs of a file, with the contents of each `schema_file`. Also returns warnings.
+    pub fn all_in(file: &Path) -> Result<(Vec<Document>, Vec<ConfigError>), ConfigErrors> {
+        let findings = Findings::default();
+        let whole = findings.at(file, "");
+        let (documents, _) = source::noting_files(Texts::default(), || {
+            let written: RawApiFile = source::read(file, &[], &|error| findings.error(error))?;
+            if written.apis.is_empty() {
+                whole.error(Fault::new("apis", "has no API to deploy"));
+            }
+            if !written.domain_names.is_empty() {
+                let rule = "are not deployed: ask the operator to add them to the nodes' files";
+                whole.warn(Fault::new("domain_names", rule));
+            }
+            let tree = source::parsed_tree_of(file);
+            let mut documents = Vec::new();
+            for id in written.apis.keys() {
+                let mut own = Document { id: id.to_string(), api: tree["apis"][&**id].clone() };
+                own.inline_schemas(file.parent().unwrap_or(Path::new("")), &whole);
+                documents.push(own);
+            }
+            Some(documents)
+        });
+        findings.finish(documents)
+    }
+
+    pub fn api_id(&self) -> &str {
+        &self.id
+    }
+
+    pub fn stages(&self) -> Vec<String> {
+        members(&self.api["stages"]).map(|(name, _)| name.clone()).collect()
+    }
+
+    pub fn to_json(&self) -> String {
+        self.to_tree().to_string()
+    }
+
+    /// The API without credentials. Templates and stage variables remain.
+    pub fn masked(&self) -> Value {
+        definitions::tree_of_document(self.to_tree())["apis"][&self.id].take()
+    }
+
+    /// The part of the document that one stage uses.
+    #[must_use]
+    pub fn for_stage(&self, stage: &str) -> Document {
+        let mut own = self.clone();
+        if let Some(Value::Object(stages)) = own.api.get_mut("stages") {
+            stages.retain(|name, _| name == stage);
+        }
+        own
+    }
+
+    pub fn api(&self) -> &Value {
+        &self.api
+    }
+
+    pub(super) fn to_tree(&self) -> Value {
+        json!({ "apis": { &self.id: self.api } })
+    }
+
+    /// The number of regular expressions in its models.
+    pub(super) fn patterns(&self) -> usize {
+        let of_model = |(_, model): (_, &Value)| match &model["schema"] {
+            Value::String(text) => patterns_in(&serde_json::from_str(text).unwrap_or_default()),
+            schema => patterns_in(schema),
+        };
+        members(&self.api["models"]).map(of_model).sum()
+    }
+
+    fn check_limits(&self, findings: &Scope<'_>) {
+        let key = format!("apis.{}", self.id);
+        if RESERVED_IDS.contains(&&*self.id.to_ascii_lowercase()) {
+            findings.error(Fault::new(&key, "this ID is reserved for the nodes' own paths"));
+        }
+        if members(&self.api["routes"]).count() > ROUTES_MAX {
+            let rule = format!("a deployment can have at most {ROUTES_MAX} routes");
+            findings.error(Fault::new(format!("{key}.routes"), rule));
+        }
+        let integrations = members(&self.api["integrations"]);
+        let responses = integrations.flat_map(|(_, own)| members(&own["integration_responses"]));
+        let patterns = self.patterns() + responses.filter(|(key, _)| key.starts_with('/')).count();
+        if patterns > PATTERNS_MAX {
+            let rule = format!(
+                "models and integration_responses have {patterns} regular expressions, but the maximum is {PATTERNS_MAX}"
+            );
+            findings.error(Fault::new(key, rule));
+        }
+    }
+
+    fn inline_schemas(&mut self, folder: &Path, findings: &Scope<'_>) {
+        let Some(Value::Object(models)) = self.api.get_mut("models") else { return };
+        for (name, model) in models.iter_mut().filter(|(_, model)| model["schema"].is_null()) {
+            let file = model.as_object_mut().and_then(|model| model.remove("schema_file"));
+            let Some(Value::String(file)) = file else { continue };
+            let key = format!("apis.{}.models.{name}.schema_file", self.id);
+            let schema = read_schema(&folder.join(&file));
+            let schema = schema.map_err(|why| Fault::new(key, format!("{file}: {why}")));
+            model["schema"] = findings.accept(schema).unwrap_or_default();
+        }
+    }
+}
+
+/// The first errors or warnings of a document, each as `KEY: RULE`.
+pub fn lines_of(findings: &[ConfigError]) -> Vec<String> {
+    let line = |ConfigError { key, rule, .. }: &ConfigError| {
+        // The list of all keys is long, and a guess is more useful.
+        let unknown = rule.split_once(", expected one of").zip(rule.rsplit_once(": did you mean"));
+        let mut line = match unknown {
+            Some(((field, _), (_, guess))) => format!("{key}: {field}: did you mean{guess}"),
+            None => format!("{key}: {rule}"),
+        };
+        if line.len() > LINE_BYTES_MAX {
+            line.truncate(line.floor_char_boundary(LINE_BYTES_MAX));
+            line.push_str("...");
+        }
+        line.replace(char::is_control, " ")
+    };
+    findings.iter().take(LINES_MAX).map(line).collect()
+}
+
+/// Finds the place in a file that one of [`lines_of`] is about.
+pub fn locate(file: &Path, line: &str) -> ConfigError {
+    let (key, rule) = line.split_once(": ").unwrap_or(("", line));
+    source::placed(ConfigError::rule(file, key, rule.to_owned()))
+}
+
+pub(super) fn members(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    value.as_object().into_iter().flatten()
+}
+
+fn tree_of(id: &str, text: &str) -> Result<Value, Fault> {
+    let fault = |rule: String| Err(Fault::new("document", rule));
+    // Not all JSON is YAML, but only the parser for YAML notices a duplicate key.
+    let tree: Value = match (serde_json::from_str(text), yaml::parse(text)) {
+        (_, Err(error)) if error.rule.starts_with(DUPLICATE_KEY) => {
+            return fault(error.to_string());
+        }
+        (Ok(tree), _) | (_, Ok(tree)) => tree,
+        (Err(_), Err(error)) => return fault(error.to_string()),
+    };
+    let bytes = tree.to_string().len();
+    if bytes > Document::BYTES_MAX {
+        return fault(format!(
+            "has {bytes} bytes as JSON, but the maximum is {}",
+            Document::BYTES_MAX
+        ));
+    }
+    if tree["apis"].get(id).is_none() {
+        let rule = "is missing: the document must be an API file with the API of api_id";
+        return Err(Fault::new(format!("apis.{id}"), rule));
+    }
+    if let Some((other, _)) = members(&tree["apis"]).find(|(other, _)| *other != id) {
+        return Err(Fault::new(format!("apis.{other}"), "a document has only the API of api_id"));
+    }
+    if let Some((section, _)) = members(&tree).find(|(section, _)| *section != "apis") {
+        return Err(Fault::new(
+            section,
+            "cannot be deployed: a document has only the section apis",
+        ));
+    }
+    Ok(tree)
+}
+
+fn patterns_in(schema: &Value) -> usize {
+    let own =
+        usize::from(schema["pattern"].is_string()) + members(&schema["patternProperties"]).count();
+    let items = schema.as_array().into_iter().flatten();
+    own + members(schema).map(|(_, inner)| inner).chain(items).map(patterns_in).sum::<usize>()
+}

@@ -1,0 +1,13 @@
+//! APIs that are deployed to a running cluster: their documents, and what a node makes of them.
+
+mod catalog;
+mod compile;
+mod document;
+mod export;
+mod review;
+
+pub use crate::deployed::catalog::{Catalog, Problem, ProblemKind, Slot, StoredStage};
+pub use crate::deployed::compile::{Compiled, compile};
+pub use crate::deployed::document::{Document, lines_of, locate};
+pub use crate::deployed::export::{Export, ExportedStage};
+pub use crate::deployed::review::{Difference, Review};

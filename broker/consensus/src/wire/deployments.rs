@@ -1,0 +1,195 @@
+//! Deployed APIs, in commands and in snapshots.
+
+use std::sync::Arc;
+
+use posthorn_cluster::deployments::{
+    Action, Authorship, Change, Deploy, DeployedApi, Deployment, Deployments, Quota, Receipt,
+    RequestId, Source, Stage, StoredDocument,
+};
+use posthorn_proto::cluster::v1 as proto;
+use posthorn_proto::cluster::v1::deployment_change::Action as Kind;
+
+use super::{Wire, WireError, optional, required};
+
+impl Wire for Change {
+    type Message = proto::DeploymentChange;
+    const NAME: &'static str = "DeploymentChange";
+
+    fn to_message(&self) -> Self::Message {
+        let action = match &self.action {
+            Action::Deploy(deploy) => Kind::Deploy(deploy.to_message()),
+            Action::Close(stage) => Kind::CloseStage(stage.to_string()),
+            Action::Remove(stage) => Kind::RemoveStage(stage.to_string()),
+        };
+        proto::DeploymentChange {
+            api: self.api.to_string(),
+            expected_revision: self.expected,
+            action: Some(action),
+        }
+    }
+
+    fn from_message(message: Self::Message) -> Result<Change, WireError> {
+        let missing = WireError::Missing { message: Self::NAME, field: "action" };
+        let action = match message.action.ok_or(missing)? {
+            Kind::Deploy(deploy) => Action::Deploy(Deploy::from_message(deploy)?),
+            Kind::CloseStage(stage) => Action::Close(stage.into()),
+            Kind::RemoveStage(stage) => Action::Remove(stage.into()),
+        };
+        Ok(Change { api: message.api.into(), expected: message.expected_revision, action })
+    }
+}
+
+impl Wire for Deploy {
+    type Message = proto::Deploy;
+    const NAME: &'static str = "Deploy";
+
+    fn to_message(&self) -> Self::Message {
+        let (document, number) = match &self.source {
+            Source::New(document) => (Some(document.to_message()), 0),
+            Source::Stored(number) => (None, *number),
+        };
+        proto::Deploy {
+            request_id: self.request.id,
+            request_content: self.request.content,
+            document,
+            number,
+            stages: self.stages.iter().map(ToString::to_string).collect(),
+            authorship: Some(self.authorship.to_message()),
+            prefix: self.quota.as_ref().map(|quota| quota.prefix.to_string()),
+            apis_max: self.quota.as_ref().map_or(0, |quota| quota.apis_max),
+        }
+    }
+
+    fn from_message(message: Self::Message) -> Result<Deploy, WireError> {
+        let apis_max = message.apis_max;
+        Ok(Deploy {
+            request: RequestId { id: message.request_id, content: message.request_content },
+            source: optional(message.document)?.map_or(Source::Stored(message.number), Source::New),
+            stages: message.stages.into_iter().map(Arc::from).collect(),
+            authorship: required::<Self, _>("authorship", message.authorship)?,
+            quota: message.prefix.map(|prefix| Quota { prefix: prefix.into(), apis_max }),
+        })
+    }
+}
+
+impl Wire for StoredDocument {
+    type Message = proto::StoredDocument;
+    const NAME: &'static str = "StoredDocument";
+
+    fn to_message(&self) -> Self::Message {
+        proto::StoredDocument {
+            format: self.format,
+            text: self.text.to_string(),
+            digest: self.digest.to_string(),
+        }
+    }
+
+    fn from_message(message: Self::Message) -> Result<StoredDocument, WireError> {
+        let proto::StoredDocument { format, text, digest } = message;
+        Ok(StoredDocument { format, text: text.into(), digest: digest.into() })
+    }
+}
+
+impl Wire for Authorship {
+    type Message = proto::Authorship;
+    const NAME: &'static str = "Authorship";
+
+    fn to_message(&self) -> Self::Message {
+        let Authorship { author, at_ms, note } = self;
+        proto::Authorship { author: author.to_string(), at_ms: *at_ms, note: note.to_string() }
+    }
+
+    fn from_message(message: Self::Message) -> Result<Authorship, WireError> {
+        let proto::Authorship { author, at_ms, note } = message;
+        Ok(Authorship { author: author.into(), at_ms, note: note.into() })
+    }
+}
+
+impl Wire for Stage {
+    type Message = proto::StoredStage;
+    const NAME: &'static str = "StoredStage";
+
+    fn to_message(&self) -> Self::Message {
+        let history =
+            self.history.iter().map(|(deployment, authorship)| proto::StoredStageChange {
+                deployment: *deployment,
+                authorship: Some(authorship.to_message()),
+            });
+        proto::StoredStage { history: history.collect(), closing_since: self.closing_since }
+    }
+
+    fn from_message(message: Self::Message) -> Result<Stage, WireError> {
+        let mut history = Vec::new();
+        for proto::StoredStageChange { deployment, authorship } in message.history {
+            history.push((deployment, required::<Self, _>("authorship", authorship)?));
+        }
+        Ok(Stage { history, closing_since: message.closing_since })
+    }
+}
+
+impl Wire for DeployedApi {
+    type Message = proto::StoredApi;
+    const NAME: &'static str = "StoredApi";
+
+    fn to_message(&self) -> Self::Message {
+        let deployment = |stored: &Deployment| proto::StoredDeployment {
+            document: Some(stored.document.to_message()),
+            authorship: Some(stored.authorship.to_message()),
+        };
+        let receipts = self.receipts.iter().map(|receipt| proto::DeploymentReceipt {
+            request_id: receipt.request.id,
+            request_content: receipt.request.content,
+            deployment: receipt.deployment,
+            revision: receipt.revision,
+        });
+        let deployments = self.deployments.iter().map(|(number, own)| (*number, deployment(own)));
+        let stages = self.stages.iter().map(|(name, own)| (name.to_string(), own.to_message()));
+        proto::StoredApi {
+            revision: self.revision,
+            last_number: self.last_number,
+            deployments: deployments.collect(),
+            stages: stages.collect(),
+            receipts: receipts.collect(),
+            receipts_after: self.receipts_after,
+        }
+    }
+
+    fn from_message(message: Self::Message) -> Result<DeployedApi, WireError> {
+        let proto::StoredApi { revision, last_number, receipts_after, .. } = message;
+        let mut api = DeployedApi { revision, last_number, receipts_after, ..Default::default() };
+        for (number, stored) in message.deployments {
+            let document = required::<Self, _>("document", stored.document)?;
+            let authorship = required::<Self, _>("authorship", stored.authorship)?;
+            api.deployments.insert(number, Deployment { document, authorship });
+        }
+        for (name, stage) in message.stages {
+            api.stages.insert(name.into(), Stage::from_message(stage)?);
+        }
+        api.receipts.extend(message.receipts.iter().map(|receipt| Receipt {
+            request: RequestId { id: receipt.request_id, content: receipt.request_content },
+            deployment: receipt.deployment,
+            revision: receipt.revision,
+        }));
+        Ok(api)
+    }
+}
+
+/// The blocks of a snapshot. There are none before the first deployment.
+pub(crate) fn blocks_of(all: &Deployments) -> impl Iterator<Item = proto::StoredDeployments> {
+    let Deployments { revision, absent_revision, .. } = *all;
+    let block = move |apis| proto::StoredDeployments { revision, absent_revision, apis };
+    let apis = all.apis.iter().map(|(id, api)| [(id.to_string(), api.to_message())].into());
+    (revision > 0).then(|| [].into()).into_iter().chain(apis).map(block)
+}
+
+pub(crate) fn add_block(
+    all: &mut Deployments,
+    block: proto::StoredDeployments,
+) -> Result<(), WireError> {
+    all.revision = block.revision;
+    all.absent_revision = block.absent_revision;
+    for (id, api) in block.apis {
+        all.apis.insert(id.into(), Arc::new(DeployedApi::from_message(api)?));
+    }
+    Ok(())
+}

@@ -1,0 +1,114 @@
+//! The commands of the directory's log, and their results.
+
+use std::sync::Arc;
+
+use posthorn_types::ids::{ConnectionId, DiskId, NodeId, NodeRun};
+use posthorn_types::message::topic::TopicId;
+
+use crate::assignments::AssignmentChange;
+use crate::bans::{Ban, BanKey};
+use crate::deployments;
+use crate::gaps::marks::GapMarkChange;
+use crate::shard::Context;
+
+/// A run has its first connection of a topic, or has none any more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TopicChange {
+    pub topic: TopicId,
+    pub is_added: bool,
+}
+
+/// An entry of the replicated log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Command {
+    /// A node has started or restarted.
+    ///
+    /// If the node's current run uses the same data directory, that run has ended, because the new process has locked
+    /// the directory; it is evicted first. If the current run uses another data directory, it may still be active, and
+    /// the join is rejected until the leader has evicted it. So two processes configured as the same node cannot evict
+    /// each other.
+    Join { run: NodeRun, disk: DiskId, fabric_address: Arc<str> },
+    /// A run has ended: it left, or the leader considers it dead.
+    Evict { run: NodeRun },
+    /// A run's connections and topics have changed.
+    Update { run: NodeRun, update: Update },
+    /// All members support this protocol version: from now on, the log may contain commands that need it.
+    Raise { version: u32 },
+    /// A node is about to lose its membership: because an operator removes it, or because it is absent. Needs version 3.
+    Dismiss { node: NodeId, is_removed: bool },
+    /// A caller of this run changes a ban. Needs version 5.
+    ChangeBans { run: NodeRun, change: Box<BanChange> },
+    /// A caller of this run changes a deployed API. Needs version 6.
+    ChangeDeployments { run: NodeRun, change: Box<deployments::Change> },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BanChange {
+    Put(BanKey, Ban),
+    Lift(BanKey),
+}
+
+/// The changes of a run since its last update.
+///
+/// A proposal that timed out may still be committed, and so may its repetition. The directory skips updates that it has
+/// already applied. Otherwise a late `opened` would restore a connection that has been closed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Update {
+    /// The run's first update has number 1.
+    pub number: u64,
+    pub opened: Vec<(ConnectionId, Context)>,
+    /// New contexts of the run's own connections. Needs version 3.
+    pub amended: Vec<(ConnectionId, Context)>,
+    /// Connections that the run takes over, as their standby.
+    pub taken_over: Vec<ConnectionId>,
+    /// The standbys of the run's own connections.
+    pub standbys: Vec<(ConnectionId, Option<NodeRun>)>,
+    /// The run's own connections, and orphaned ones for which it has called `$disconnect`.
+    pub closed: Vec<ConnectionId>,
+    /// In order: a topic may be added and removed several times.
+    pub topics: Vec<TopicChange>,
+    pub assignments: Vec<AssignmentChange>,
+    /// Needs version 5.
+    pub gap_marks: Vec<GapMarkChange>,
+}
+
+/// The result of a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Applied {
+    Joined,
+    /// A run with another data directory is current and may still be active. Nothing changed.
+    Occupied {
+        current: u32,
+    },
+    /// The node has already had a run with this or a higher incarnation. Nothing changed.
+    Superseded {
+        latest: u32,
+    },
+    Evicted,
+    Updated,
+    /// The update had been applied before. Nothing changed.
+    Repeated,
+    /// The run is not its node's current run. Nothing changed.
+    Fenced,
+    /// The protocol version is now at least the requested one.
+    Raised,
+    /// The API has no room for a further ban.
+    Full,
+}
+
+impl Update {
+    /// Number of changes.
+    pub fn len(&self) -> usize {
+        let connections = self.opened.len() + self.taken_over.len() + self.closed.len();
+        connections
+            + self.amended.len()
+            + self.standbys.len()
+            + self.topics.len()
+            + self.assignments.len()
+            + self.gap_marks.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}

@@ -1,0 +1,100 @@
+//! A caller's request to deploy, and its results.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use posthorn_cluster::deployments::{Deploy, Deployments, Rejection, StoredDocument};
+use posthorn_config::Config;
+use posthorn_config::deployed::{Document, Review};
+use posthorn_types::ids::NodeId;
+
+use crate::deployments::revision::Revision;
+
+#[derive(Clone)]
+pub struct Order {
+    pub api: Arc<str>,
+    pub expected: Option<Revision>,
+    pub deploy: Deploy,
+    pub is_dry_run: bool,
+    pub is_forced: bool,
+    pub is_behind_file: bool,
+}
+
+pub struct Deployed {
+    /// 0 in the dry run of a new document.
+    pub number: u64,
+    pub revision: Revision,
+    pub nodes: usize,
+    pub review: Review,
+}
+
+/// Only the last two may have changed anything.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DeployError {
+    /// Each line has a key and a rule.
+    #[error("{}", .0.join("\n"))]
+    Invalid(Vec<String>),
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    #[error(
+        "api_id: a file of node {0} defines this API: to replace the file, deploy with behind_file"
+    )]
+    DefinedByFile(NodeId),
+    #[error("force: is required, because {}", .0.join(", and "))]
+    NeedsForce(Vec<String>),
+    #[error("deployments need all nodes to be upgraded")]
+    NotUpgraded,
+    #[error("the cluster has no leader with a quorum")]
+    NoQuorum,
+    #[error("this node has too many documents to check: try again")]
+    Busy,
+    #[error("nothing was changed, because these nodes have not checked the document in time: {}", list(.0))]
+    Unchecked(BTreeSet<NodeId>),
+    #[error("the change may be committed, but is not finished: repeat the call")]
+    Unknown,
+    #[error("the change is committed, but these nodes have not confirmed it yet: {}", list(.0))]
+    NotLive(BTreeSet<NodeId>),
+}
+
+impl Order {
+    /// Compares the API with what `new` would make of it. Blocks.
+    pub(super) fn review(
+        &self,
+        new: &StoredDocument,
+        all: &Deployments,
+        config: &Config,
+    ) -> Review {
+        let id = &*self.api;
+        let part = |name: &str, stored: &StoredDocument| {
+            let document = Document::stored(id, stored.format, &stored.text)?;
+            Some((name.to_owned(), document.for_stage(name).api().clone()))
+        };
+        let current = all.apis.get(id).into_iter().flat_map(|api| api.current());
+        let before: BTreeMap<_, _> =
+            current.filter_map(|(name, _, own)| part(name, &own.document)).collect();
+        let mut after = before.clone();
+        after.extend(self.deploy.stages.iter().filter_map(|name| part(name, new)));
+        let mut review = Review::of(id, &before, &after);
+        // Clients get from the file's stages to the deployed ones once the file is removed.
+        if let Some(file) = config.apis.iter().find(|api| api.id == self.api) {
+            let written = config.definitions.api(id);
+            let before: BTreeMap<_, _> =
+                file.stages.keys().map(|name| (name.to_string(), written.clone())).collect();
+            for name in before.keys().filter(|name| !after.contains_key(*name)) {
+                review
+                    .warnings
+                    .push(format!("the stage `{name}` is not deployed, so it ends with the file"));
+            }
+            if !config.addresses.is_default_api(id) {
+                review.warnings.push(format!("without the file, clients need the path /{id}/STAGE, unless this is the nodes' `default_api`"));
+            }
+            let after = before.clone().into_iter().chain(after).collect();
+            review.needs_force = Review::of(id, &before, &after).needs_force;
+        }
+        review
+    }
+}
+
+fn list(nodes: &BTreeSet<NodeId>) -> String {
+    nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,106 @@
+//! Does this node's part in a change that any node has begun.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use posthorn_base::count_limit::CountLimit;
+use posthorn_config::Config;
+use posthorn_config::deployed::{Document, compile, lines_of};
+use posthorn_consensus::Consensus;
+use posthorn_proto::cluster::v1::{RolloutAnswer, RolloutRequest, StoredDocument};
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::message::topic::{Audience, Topic};
+use tokio::sync::Mutex;
+
+use crate::delivery::later;
+use crate::deployments::serving::Serving;
+use crate::gateway::Gateway;
+
+/// The limit for the jobs that wait for the compiler.
+const QUEUED_MAX: u64 = 32;
+/// After this time, a node that is behind says so, and is asked again.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+pub(super) struct Participant {
+    pub(super) gateway: Arc<Gateway>,
+    pub(super) consensus: Consensus,
+    pub(super) serving: Arc<Serving>,
+    pub(super) compiler: Compiler,
+}
+
+/// Runs the expensive work on callers' documents, one job at a time and outside the workers.
+#[derive(Default)]
+pub(super) struct Compiler {
+    queued: CountLimit,
+    turn: Arc<Mutex<()>>,
+}
+
+impl Participant {
+    pub(super) async fn answer(&self, mut request: RolloutRequest) -> RolloutAnswer {
+        let Some(document) = request.trial.take() else {
+            return self.await_served(&request).await;
+        };
+        let config = self.serving.config();
+        self.compiler.run(move || try_out(&request, &document, &config)).await.unwrap_or_default()
+    }
+
+    async fn await_served(&self, request: &RolloutRequest) -> RolloutAnswer {
+        let served = self.consensus.replica().wait_served(request.revision);
+        if tokio::time::timeout(WAIT_MAX, served).await.is_err() {
+            return RolloutAnswer::default();
+        }
+        let api = &*request.api;
+        let stages = self.gateway.stages();
+        let is_hidden = self.serving.config().has_file_for(api);
+        let mut answer = RolloutAnswer { is_done: true, is_hidden, ..RolloutAnswer::default() };
+        for slot in request.stages.iter().filter_map(|name| stages.deployed.slot(api, name)) {
+            let name = &slot.stored.name;
+            if slot.stored.is_closing {
+                answer.closed += self.close_all(api, name).await;
+                // This includes handshakes, which the directory may not have yet.
+                answer.is_done &=
+                    stages.named(api, name).is_none_or(|own| own.connections.count() == 0);
+            } else {
+                answer.is_done &= slot.compiled.is_some();
+            }
+        }
+        answer
+    }
+
+    async fn close_all(&self, api: &str, stage: &str) -> u64 {
+        let topic = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone };
+        let frame = CloseFrame { code: 1001, reason: "The stage was removed".into() };
+        let commands = &self.gateway.delivery.commands;
+        later(|then| commands.close_members(&topic, frame, then)).await.unwrap_or_default()
+    }
+}
+
+impl Compiler {
+    /// `None` if the queue is full.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let _queued = self.queued.enter(Some(QUEUED_MAX))?;
+        // The job keeps its turn even if its caller leaves.
+        let turn = self.turn.clone().lock_owned().await;
+        let (result, _) = tokio::task::spawn_blocking(move || (job(), turn)).await.ok()?;
+        Some(result)
+    }
+}
+
+fn try_out(request: &RolloutRequest, stored: &StoredDocument, config: &Config) -> RolloutAnswer {
+    let is_hidden = config.has_file_for(&request.api);
+    let mut answer = RolloutAnswer { is_done: true, is_hidden, ..RolloutAnswer::default() };
+    let Some(document) = Document::stored(&request.api, stored.format, &stored.text) else {
+        answer.errors.push("document: has the format of a later release".to_owned());
+        return answer;
+    };
+    for stage in &request.stages {
+        match compile(&document, stage, config) {
+            Ok(compiled) => answer.warnings.extend(lines_of(&compiled.warnings)),
+            Err(errors) => return RolloutAnswer { errors: lines_of(&errors.0), ..answer },
+        }
+    }
+    answer
+}

@@ -1,0 +1,226 @@
+//! Builds this node's stages from its files and from the deployments in its replica.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason};
+use posthorn_base::clock::epoch_ms;
+use posthorn_cluster::deployments::Deployments;
+use posthorn_config::Config;
+use posthorn_config::definitions::digest_of;
+use posthorn_config::deployed::{Export, ExportedStage, Problem, ProblemKind, StoredStage};
+use posthorn_consensus::Consensus;
+use posthorn_proto::v1::DeploymentProblem;
+use posthorn_routing::stages::{ReloadState, Stages};
+use posthorn_runtime::telemetry::{show_deployed_stages, show_deployment_problems};
+use serde_json::json;
+use serde_json::value::RawValue;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use crate::deployments::revision::Revision;
+use crate::gateway::Gateway;
+
+/// How often secrets are read, and the export is written, at most.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const EXPORT_FILE: &str = "deployments.json";
+const STATUS_PROBLEMS_MAX: usize = 100;
+
+pub struct Serving {
+    gateway: Arc<Gateway>,
+    consensus: Consensus,
+    config: Mutex<Arc<Config>>,
+    /// Each build holds this lock, so that none replaces the result of a later one.
+    builder: Mutex<Builder>,
+    problems: Mutex<Problems>,
+}
+
+struct Builder {
+    reload_state: ReloadState,
+    /// The revision of the last build.
+    revision: Option<u64>,
+}
+
+#[derive(Default)]
+struct Problems {
+    of_export: Option<Problem>,
+    reported: Vec<Problem>,
+}
+
+impl Serving {
+    pub fn new(
+        gateway: Arc<Gateway>,
+        consensus: Consensus,
+        config: Arc<Config>,
+        reload_state: ReloadState,
+    ) -> Arc<Serving> {
+        let builder = Mutex::new(Builder { reload_state, revision: None });
+        let config = Mutex::new(config);
+        Arc::new(Serving { gateway, consensus, config, builder, problems: Mutex::default() })
+    }
+
+    pub fn config(&self) -> Arc<Config> {
+        self.config.lock().clone()
+    }
+
+    /// Blocks until the node serves this configuration.
+    pub fn on_reloaded(&self, config: Config) {
+        let mut builder = self.builder.lock();
+        *self.config.lock() = Arc::new(config);
+        self.build(&mut builder, None);
+    }
+
+    /// Never returns.
+    pub async fn run(self: Arc<Serving>) {
+        tokio::join!(self.follow_deployments(), self.keep_export());
+    }
+
+    /// The digest of the deployed stages, and their problems.
+    pub(crate) fn status(&self) -> (String, Vec<DeploymentProblem>) {
+        let all = self.deployments();
+        let stages: Vec<_> =
+            stages_in(&all).map(|own| json!([&*own.api, &*own.name, &*own.digest])).collect();
+        let digest = if stages.is_empty() { String::new() } else { digest_of(&stages.into()) };
+        let describe = |problem: &Problem| DeploymentProblem {
+            api_id: problem.api.to_string(),
+            stage: problem.stage.to_string(),
+            kind: problem.kind.name().to_owned(),
+            text: problem.text.clone(),
+        };
+        let problems = self.problems.lock();
+        (digest, problems.reported.iter().take(STATUS_PROBLEMS_MAX).map(describe).collect())
+    }
+
+    async fn follow_deployments(self: &Arc<Serving>) {
+        let mut revisions = self.consensus.replica().watch_deployments();
+        loop {
+            let revision = *revisions.borrow_and_update();
+            if revision > 0 || !self.config().grants.is_empty() {
+                let this = self.clone();
+                // The task fails only if the runtime is stopping.
+                let _ = spawn_blocking(move || this.refresh(revision)).await;
+            }
+            let _ = timeout(CHECK_INTERVAL, revisions.changed()).await;
+        }
+    }
+
+    fn refresh(&self, revision: u64) {
+        let mut builder = self.builder.lock();
+        let stages = self.gateway.stages();
+        if builder.revision < Some(revision) || stages.deployed.have_secrets_changed() {
+            self.build(&mut builder, Some(&stages));
+        } else {
+            self.report();
+        }
+    }
+
+    fn build(&self, builder: &mut Builder, previous: Option<&Stages>) {
+        let config = self.config();
+        let all = self.deployments();
+        let catalog = Arc::new(self.gateway.stages().deployed.updated(&config, stages_in(&all)));
+        show_deployed_stages(catalog.apis.keys().cloned(), |id| {
+            let of_file = config.apis.iter().filter(|api| *api.id == *id);
+            let deployed = catalog.apis.get(id).into_iter().flatten().map(|(name, _)| name);
+            of_file.flat_map(|api| api.stages.keys()).chain(deployed).cloned().collect()
+        });
+        let metrics = self.gateway.metrics();
+        let stages =
+            Stages::with_deployed(&config, catalog, previous, &builder.reload_state, metrics);
+        self.gateway.set_stages(stages);
+        self.report();
+        self.consensus.replica().on_served(all.revision);
+        if builder.revision.replace(all.revision).unwrap_or_default() != all.revision {
+            info!(revision = all.revision, apis = all.apis.len(), "serving these deployments");
+        }
+    }
+
+    /// Before the node has joined, its replica may lack deployments.
+    fn report(&self) {
+        if self.consensus.lease().run().is_none() {
+            return;
+        }
+        let stages = self.gateway.stages();
+        let mut problems = self.problems.lock();
+        let mut current = stages.deployed.problems();
+        current.extend(problems.of_export.clone());
+        for problem in current.iter().filter(|own| !problems.reported.contains(own)) {
+            let Problem { api, stage, kind, text } = problem.clone();
+            warn!(%api, %stage, kind = kind.name(), cause = text, "a deployed API has a problem");
+            let error = format!("{}: {text}", kind.name()).into();
+            let reason = FailureReason::Warning;
+            let kind = FailureKind { api, stage, route: None, integration: None, reason };
+            let request = FailedRequest { at_ms: epoch_ms(), error, ..FailedRequest::default() };
+            stages.failures.lock().record(kind, request);
+        }
+        show_deployment_problems(&current.iter().map(|own| own.kind).collect::<Vec<_>>());
+        problems.reported = current;
+    }
+
+    /// This has its own task, so that a slow disk delays no deployment.
+    async fn keep_export(&self) {
+        let config = self.config();
+        let file = config.cluster.folder_in(&config.node.data_dir).join(EXPORT_FILE);
+        let mut revisions = self.consensus.replica().watch_deployments();
+        let mut ready = self.consensus.watch_ready();
+        let mut saved = 0;
+        // Both senders live as long as this node. Until it is ready, its replica may be older than the file.
+        while revisions.wait_for(|revision| *revision > saved).await.is_ok()
+            && ready.wait_for(|is_ready| *is_ready).await.is_ok()
+        {
+            let all = self.deployments();
+            let revision = Revision::of(&self.consensus, all.revision);
+            let path = file.clone();
+            let Ok(result) = spawn_blocking(move || export(&all, revision, &path)).await else {
+                return;
+            };
+            if result.is_ok() {
+                saved = revision.number;
+            }
+            self.problems.lock().of_export = result.err().map(|error| Problem {
+                api: "".into(),
+                stage: "".into(),
+                kind: ProblemKind::Export,
+                text: format!("cannot write {}: {error}", file.display()),
+            });
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn deployments(&self) -> Deployments {
+        self.consensus.replica().read(|directory| directory.deployments().clone())
+    }
+}
+
+fn stages_in(all: &Deployments) -> impl Iterator<Item = StoredStage> {
+    all.apis.iter().flat_map(|(id, api)| {
+        api.current().map(|(name, stage, deployment)| StoredStage {
+            api: id.clone(),
+            name: name.clone(),
+            format: deployment.document.format,
+            text: deployment.document.text.clone(),
+            digest: deployment.document.digest.clone(),
+            is_closing: stage.closing_since.is_some(),
+        })
+    })
+}
+
+fn export(all: &Deployments, revision: Revision, file: &Path) -> std::io::Result<()> {
+    let mut stages = Vec::new();
+    for (id, api) in &all.apis {
+        for (name, stage, deployment) in
+            api.current().filter(|(_, stage, _)| stage.closing_since.is_none())
+        {
+            stages.push(ExportedStage {
+                api_id: id.to_string(),
+                stage: name.to_string(),
+                deployment: stage.current(),
+                note: deployment.authorship.note.to_string(),
+                document: serde_json::from_str::<&RawValue>(&deployment.document.text)?,
+            });
+        }
+    }
+    Export { posthorn_export: Export::FORMAT, revision: revision.to_string(), stages }.save(file)
+}

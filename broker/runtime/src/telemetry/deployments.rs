@@ -1,0 +1,63 @@
+//! Metrics of deployed APIs.
+//!
+//! The exporter cannot forget a series. So those of removed stages are left out of its text.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use posthorn_config::deployed::ProblemKind;
+
+use crate::telemetry::metric_registry::{Registry, Values};
+
+const PROBLEMS: &str = "posthorn_deployment_problems";
+
+/// The current stages of each API that this process has served from a deployment at some time.
+static STAGES: Mutex<BTreeMap<Arc<str>, BTreeSet<Arc<str>>>> = Mutex::new(BTreeMap::new());
+
+pub(super) fn describe(registry: &mut Registry) {
+    registry.describe_gauges(
+        PROBLEMS,
+        vec![("kind", Values::Closed(ProblemKind::ALL.map(ProblemKind::name).into()))],
+        "Granted APIs and stages that this node does not serve as they were deployed. \
+         `posthorn cluster status` names them.",
+    );
+    show_deployment_problems(&[]);
+}
+
+pub fn show_deployment_problems(problems: &[ProblemKind]) {
+    for kind in ProblemKind::ALL {
+        let count = problems.iter().filter(|own| **own == kind).count();
+        metrics::gauge!(PROBLEMS, "kind" => kind.name()).set(count as f64);
+    }
+}
+
+/// From now on, the `deployed` APIs and all earlier ones have series only for their current stages.
+pub fn show_deployed_stages(
+    deployed: impl Iterator<Item = Arc<str>>,
+    stages_of: impl Fn(&str) -> BTreeSet<Arc<str>>,
+) {
+    let mut all = STAGES.lock();
+    all.extend(deployed.map(|api| (api, BTreeSet::new())));
+    for (api, stages) in &mut *all {
+        *stages = stages_of(api);
+    }
+}
+
+pub(super) fn without_removed(text: String) -> String {
+    let all = STAGES.lock().clone();
+    if all.is_empty() {
+        return text;
+    }
+    let is_current = |line: &&str| {
+        let stages = label_in(line, "{api=\"").and_then(|api| all.get(api));
+        stages.is_none_or(|stages| {
+            label_in(line, ",stage=\"").map_or(!stages.is_empty(), |name| stages.contains(name))
+        })
+    };
+    text.split_inclusive('\n').filter(is_current).collect()
+}
+
+fn label_in<'l>(line: &'l str, start: &str) -> Option<&'l str> {
+    line.split_once(start)?.1.split('"').next()
+}
