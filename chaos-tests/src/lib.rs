@@ -16,6 +16,7 @@ pub mod checked_load;
 pub mod client;
 pub mod clock;
 pub mod cluster;
+pub mod deployments;
 pub mod detour;
 pub mod disk;
 pub mod failures;

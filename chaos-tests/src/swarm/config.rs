@@ -1,8 +1,11 @@
 //! The settings of nodes that serve a plan.
 
+use posthorn_proto::v1::DeployRequest;
 use serde_json::{Value, json};
 
+use super::history::Time;
 use super::plan::{Feature, PRESENCE_GROUPS, Plan, USERS_WITH_HISTORY, VALUES_GROUP};
+use crate::deployments::document;
 
 /// The name of the API, of its stage and of its hub.
 pub const NAME: &str = "swarm";
@@ -25,6 +28,13 @@ pub fn api(plan: &Plan, backend_url: &str) -> Value {
         "integrations": { "backend": backend },
         "stages": { NAME: stage(plan) },
     })
+}
+
+/// Deploys the API with the number of an edition as its note, and as the path of its backend.
+pub(super) fn edition(plan: &Plan, backend_url: &str, edition: Time) -> DeployRequest {
+    let mut api = api(plan, &format!("{backend_url}/${{stageVariables.edition}}"));
+    api["stages"][NAME]["stage_variables"] = json!({ "edition": edition.to_string() });
+    DeployRequest { note: edition.to_string(), ..document(NAME, &api) }
 }
 
 /// The section `edge`.

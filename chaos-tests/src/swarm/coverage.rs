@@ -38,6 +38,7 @@ impl Coverage {
                 }
                 _ if faults == 0 => (),
                 Event::Call(call) => used.extend(&call.features),
+                Event::Change(_) => _ = used.insert(Deployments),
                 Event::Watched { .. } => _ = used.insert(Watches),
                 Event::Client(connection, seen) => {
                     used.extend(kinds.get(connection));

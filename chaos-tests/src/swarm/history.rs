@@ -36,7 +36,8 @@ pub enum Event {
     /// A node has called the backend.
     Backend(Invocation),
     Call(Call),
-    /// One attempt of a call has failed.
+    Change(Change),
+    /// One attempt of a call or a change has failed.
     Failed(Time, Failure),
     Done(Time, Reply),
     /// A node has reported where a connection is, by the IDs within its cell.
@@ -143,6 +144,17 @@ pub struct Invocation {
     pub reason: String,
     /// The backend's answer.
     pub status: u16,
+    /// The edition of a deployed API that has made the call.
+    pub edition: Option<Time>,
+}
+
+/// A deployment or a rollback. The name of a deployment is also that of its *edition* of the API.
+/// Each cell begins with edition 0.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Change {
+    pub cell: usize,
+    pub rollback_to: Option<Time>,
+    pub expected_revision: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -290,6 +302,12 @@ impl Call {
 
     pub fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
+    }
+}
+
+impl Change {
+    pub fn may_repeat_after(failure: &Failure) -> bool {
+        failure.is_temporary() || failure.status == "NOT_LIVE"
     }
 }
 

@@ -84,6 +84,8 @@ pub enum Feature {
     Cells,
     AllCells,
     LastRelease,
+    /// The API is in no file. It is deployed and rolled back all the time.
+    Deployments,
     /// Two faults at the same time.
     Overlaps,
 
@@ -156,6 +158,7 @@ impl Feature {
         let excludes = |one, other| match one {
             AllCells if [Values, Versions, Presence, Watches].contains(&other) => true,
             AllCells | Cells | CutCellLink | ResetCellLink => NETWORK_FAULTS.contains(&other),
+            Deployments => [LastRelease, DifferingRules].contains(&other),
             _ => false,
         };
         !excludes(self, other) && !excludes(other, self)
@@ -203,6 +206,7 @@ impl Plan {
         let mut chance = Chance::new(seed);
         let mut plan = Plan { seed, ..Plan::fixed(0, &[]) };
         plan.features = select(&mut chance, choices);
+        plan.select_separately(Deployments, choices);
         if plan.client_kinds().is_empty() {
             plan.features.insert(PlainClients);
         }
@@ -271,10 +275,22 @@ impl Plan {
         };
         is_named && self.has(Histories)
     }
+
+    /// Draws a feature from its own random numbers, so that it does not change the seed's others.
+    fn select_separately(&mut self, feature: Feature, choices: &Choices) {
+        let is_drawn = Chance::new(!self.seed).fork().below(100) < feature.percent()
+            && !choices.without.contains(&feature)
+            && self.features.iter().all(|other| other.fits(feature));
+        if is_drawn || choices.with.contains(&feature) {
+            self.features.retain(|other| other.fits(feature));
+            self.features.insert(feature);
+        }
+    }
 }
 
 fn select(chance: &mut Chance, choices: &Choices) -> BTreeSet<Feature> {
     let mut features: BTreeSet<_> = Feature::value_variants().iter().copied().collect();
+    features.remove(&Deployments);
     features.retain(|one| chance.below(100) < one.percent() || choices.with.contains(one));
     features.extend(choices.with.iter().filter_map(|one| one.needs()));
     features.retain(|one| !choices.without.contains(one));

@@ -16,6 +16,7 @@ use super::plan::Plan;
 use crate::cells::{LINK_TOKEN, Link, backend_principal, principal};
 use crate::chance::Chance;
 use crate::cluster::Cluster;
+use crate::deployments::{Deployer, deployer_principal};
 use crate::detour::Trick;
 use crate::disk::DiskFaults;
 use crate::hosts::{Cut, Host, Hosts, Traffic};
@@ -70,6 +71,9 @@ impl Site {
             if plan.has(Cells) {
                 builder = builder.settings(principal(LINK_TOKEN, "*/*/cell"));
             }
+            if plan.has(Deployments) {
+                builder = builder.settings(deployer_principal());
+            }
             if let Some(hosts) = &hosts {
                 builder = builder.on(hosts);
             }
@@ -89,6 +93,12 @@ impl Site {
         join_all(site.clusters.iter_mut().map(|cluster| cluster.bring_up(0..cluster.len()))).await;
         for ((_, cell), link) in &site.links {
             link.lead_to(&site.clusters[*cell], "api");
+        }
+        if plan.has(Deployments) {
+            for cluster in &site.clusters {
+                let first = config::edition(plan, &site.backend_url, 0);
+                Deployer::at(cluster, 0).await.send(first).await.expect("the API can be deployed");
+            }
         }
         site
     }
@@ -192,11 +202,16 @@ impl Site {
     fn configure(&mut self, node: usize, plan: &Plan) {
         let (cell, index) = self.place(node);
         let cluster = &self.clusters[cell];
-        let mut api = config::api(plan, &self.backend_url);
         let edition = self.chance.below(1 << 30).to_string();
-        api["stages"][NAME]["stage_variables"] = json!({ "edition": edition });
         let mut text = cluster.config_with_fixed_ports(index);
-        text += &format!("apis:\n  {NAME}: {api}\n");
+        if plan.has(Deployments) {
+            let grant = json!({ "backends": [self.backend_url], "functions": [format!("unused-{edition}")] });
+            text += &format!("deployed_apis:\n  {NAME}: {grant}\n");
+        } else {
+            let mut api = config::api(plan, &self.backend_url);
+            api["stages"][NAME]["stage_variables"] = json!({ "edition": edition });
+            text += &format!("apis:\n  {NAME}: {api}\n");
+        }
         if plan.has(Cells) {
             let others = self.links.range((node, 0)..(node + 1, 0)).map(|((_, cell), link)| {
                 (cell.to_string(), json!({ "url": format!("http://{}", link.address) }))

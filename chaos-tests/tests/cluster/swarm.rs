@@ -18,7 +18,7 @@ fn promises_hold_while_a_node_freezes() {
 
 #[test]
 fn promises_hold_while_a_node_of_a_cell_is_killed() {
-    run(2, Kill, &[Cells]);
+    run(2, Kill, &[Cells, Deployments, Requests]);
 }
 
 fn run(seed: u64, fault: Feature, features: &[Feature]) {

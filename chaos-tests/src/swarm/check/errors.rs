@@ -10,7 +10,7 @@ use crate::swarm::plan::Feature;
 use crate::swarm::workload::{BLOCK_S, MESSAGE_ATTEMPT_MAX, UNWELCOME};
 
 /// A caller that gives up earlier has only met a slow machine.
-const ANSWER_MAX: Time = 5 * SECOND;
+pub(super) const ANSWER_MAX: Time = 5 * SECOND;
 
 /// Each failed attempt of a call has a cause, and so has each member that a call has not reached.
 pub(super) fn calls(facts: &Facts<'_>, findings: &mut Findings) {

@@ -5,6 +5,7 @@
 
 mod causes;
 mod connections;
+mod deployments;
 mod errors;
 mod facts;
 mod histories;
@@ -41,6 +42,7 @@ pub const CHECKERS: &[(&str, Checker)] = &[
     ("ends", connections::ends),
     ("finality", connections::finality),
     ("bans", connections::bans),
+    ("deployments", deployments::deployments),
     ("errors", errors::calls),
     ("handshakes", errors::handshakes),
     ("recovery", errors::recovery),
@@ -111,6 +113,7 @@ pub fn summarize(records: &[Record]) -> String {
     for record in records {
         let name = match &record.event {
             Event::Call(_) => "calls",
+            Event::Change(_) => "deployments",
             Event::Failed(..) => "errors",
             Event::Fault { .. } => "faults",
             Event::Stalled(_) => "stalls",

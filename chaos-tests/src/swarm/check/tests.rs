@@ -11,12 +11,14 @@ const SEND: Operation = Operation::Send { except: None };
 struct Story {
     records: Vec<Record>,
     client: Time,
+    /// The edition that calls the backend.
+    edition: Time,
 }
 
 impl Story {
     fn new() -> Story {
         let plan = Plan::fixed(3, &[Copies, Histories]);
-        let mut story = Story { records: History::new(&plan).records(), client: 0 };
+        let mut story = Story { records: History::new(&plan).records(), client: 0, edition: 0 };
         story.connect("first");
         story
     }
@@ -45,7 +47,16 @@ impl Story {
     fn invoke(&mut self, id: &str, route: &str, origin: Time) {
         let [id, route, run, reason] = [id, route, "0/1", ""].map(String::from);
         let origin = Some(origin);
-        self.add(Event::Backend(Invocation { id, route, origin, run, reason, status: 200 }));
+        let edition = Some(self.edition);
+        self.add(Event::Backend(Invocation {
+            id,
+            route,
+            origin,
+            run,
+            reason,
+            status: 200,
+            edition,
+        }));
     }
 
     fn see(&mut self, seen: Seen) {
@@ -68,6 +79,12 @@ impl Story {
         let call = self.call(SEND, to);
         self.see(Seen::Message(call, position.map(String::from)));
         call
+    }
+
+    fn change(&mut self, change: Change, outcome: Outcome) -> Time {
+        let name = self.add(Event::Change(change));
+        self.add(Event::Done(name, Reply { outcome, ..Reply::default() }));
+        name
     }
 
     fn reset(&mut self) {
@@ -156,6 +173,30 @@ const WRONG: &[(&str, fn(&mut Story))] = &[
     ("bans", |story| {
         story.call(Operation::Block, "ann");
         story.connect("second");
+    }),
+    ("deployments", |story| {
+        story.fault(Effect::Silence(0));
+        story.change(Change::default(), Outcome::Succeeded);
+        story.connect("second");
+    }),
+    ("deployments", |story| {
+        story.edition = story.change(Change::default(), Outcome::Succeeded);
+        story.connect("second");
+        story.change(Change { rollback_to: Some(0), ..Change::default() }, Outcome::Succeeded);
+        story.connect("third");
+    }),
+    ("deployments", |story| {
+        story.edition = story.change(Change::default(), Outcome::Rejected);
+        story.connect("second");
+    }),
+    ("deployments", |story| {
+        let change = Change { expected_revision: "a-1".into(), ..Change::default() };
+        story.change(change.clone(), Outcome::Succeeded);
+        story.change(change, Outcome::Succeeded);
+    }),
+    ("deployments", |story| {
+        let change = story.add(Event::Change(Change::default()));
+        story.add(Event::Failed(change, Failure::new("REVISION_CHANGED", "")));
     }),
     ("errors", |story| {
         story.fault(Effect::Crash(0));

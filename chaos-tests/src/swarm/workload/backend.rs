@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use serde_json::{Value, json};
 
 use super::{Shared, text};
@@ -15,6 +15,7 @@ pub const UNWELCOME: u16 = 418;
 
 pub(super) async fn answer(
     State(shared): State<Arc<Shared>>,
+    uri: Uri,
     headers: HeaderMap,
     body: String,
 ) -> (StatusCode, HeaderMap, String) {
@@ -30,6 +31,7 @@ pub(super) async fn answer(
         run: run.unwrap_or_default().to_owned(),
         reason: text(&context["disconnectReason"]),
         status: if shared.backend_fails.load(Ordering::SeqCst) { 500 } else { 200 },
+        edition: uri.path().trim_start_matches('/').parse().ok(),
     };
     let body = invocation.origin.map(|call| json!({ "reply": call }).to_string());
     let mut reply = HeaderMap::new();

@@ -15,9 +15,9 @@ use crate::swarm::history::{
 use crate::swarm::plan::Feature;
 
 pub const MESSAGE_ATTEMPT_MAX: Duration = Duration::from_secs(2);
-const CHANGE_ATTEMPT_MAX: Duration = Duration::from_secs(8);
+pub(super) const CHANGE_ATTEMPT_MAX: Duration = Duration::from_secs(8);
 /// Shorter than the two minutes for which nodes keep an idempotency key.
-const CALL_MAX: Duration = Duration::from_secs(100);
+pub(super) const CALL_MAX: Duration = Duration::from_secs(100);
 const AVOID_FOR: Duration = Duration::from_secs(2);
 
 pub(super) struct Caller {

@@ -9,6 +9,7 @@ mod application;
 mod backend;
 mod caller;
 mod client;
+mod releaser;
 mod session;
 mod socket;
 mod stalls;
@@ -36,6 +37,7 @@ pub use self::backend::UNWELCOME;
 use self::caller::Caller;
 pub use self::caller::MESSAGE_ATTEMPT_MAX;
 use self::client::Client;
+use self::releaser::Releaser;
 use super::check::{Violation, check};
 use super::config;
 use super::history::{
@@ -139,6 +141,13 @@ impl Workload {
         }
         if shared.plan.has(Feature::Watches) {
             self.others.spawn(watcher::run(shared.clone(), chance.pick(&PLAIN_GROUPS)));
+        }
+        if shared.plan.has(Feature::Deployments) {
+            for cell in 0..shared.plan.cell_count() {
+                let releaser =
+                    Releaser { shared: shared.clone(), cell, backend_url: self.backend.url() };
+                self.applications.spawn(releaser.run(chance.fork()));
+            }
         }
         self.others.spawn(stalls::watch(shared.clone()));
     }
