@@ -72,6 +72,13 @@ impl ApiArguments {
         Ok(Access { channel, authorization })
     }
 
+    /// Makes the next call open a new connection, which a load balancer may give to another node.
+    pub(super) fn reconnect(&self, access: &mut Access) {
+        if let Ok(endpoint) = self.endpoint() {
+            access.channel = endpoint.connect_lazy();
+        }
+    }
+
     fn endpoint(&self) -> Result<Endpoint, String> {
         let ApiArguments { api, ca_file, cert_file, key_file, token_file: _ } = self;
         if api.contains("://") {

@@ -44,6 +44,13 @@ pub(super) fn of_reason(reason: &str) -> Option<&'static str> {
             "add another node first, or start one that is down. `posthorn node drain --force` drains anyway"
         }
         "NO_LEADER" => "`posthorn cluster status` shows the cause",
+        "NOT_GRANTED" => {
+            "ask the operator to add the API to `deployed_apis`: see docs/deployments.md#grants"
+        }
+        "REVISION_CHANGED" => {
+            "someone else has just changed the API: check `posthorn apis list API` before you repeat the command"
+        }
+        "NEEDS_FORCE" => "if you intend this, add --force",
         "NOT_OFFERED" => "upgrade that node first",
         _ => return None,
     })

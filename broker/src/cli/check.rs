@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use posthorn_base::old_names;
 use posthorn_config::cell::{CellSettings, OtherCell};
+use posthorn_config::deployed::Export;
 use posthorn_config::{self as config, Config, ConfigError, ConfigErrors};
 use posthorn_runtime::telemetry::check_log;
 use serde_json::{Value, json};
@@ -26,7 +27,7 @@ struct Checked {
 }
 
 pub(super) fn check(path: &Path, is_json: bool) -> Exit {
-    let checked = match config::check_api_file(path) {
+    let checked = match check_export(path).or_else(|| config::check_api_file(path)) {
         Some(checked) => checked.map(|warnings| Checked { warnings, ..Checked::default() }),
         None => check_node(path).map_err(|errors| of_another_kind(path).unwrap_or(errors)),
     };
@@ -66,6 +67,18 @@ pub(super) fn check(path: &Path, is_json: bool) -> Exit {
         return Exit::Usage;
     }
     printed.err().unwrap_or(Exit::Success)
+}
+
+/// None if the file is no export of deployments.
+fn check_export(path: &Path) -> Option<Result<Vec<ConfigError>, ConfigErrors>> {
+    // An export can exceed the limits of the YAML parser, which is therefore asked last.
+    match path.is_file().then(|| Export::read(path))? {
+        Ok(export) => Some(export.check(path)),
+        Err(errors) => {
+            let sections = config::sections_of(path);
+            sections.iter().any(|section| section == "posthorn_export").then_some(Err(errors))
+        }
+    }
 }
 
 /// The errors of a file that is not meant as a node's configuration, although it has other sections than an API file.

@@ -1,6 +1,7 @@
 //! `posthorn cluster`: the state of the cluster.
 
 mod bundle;
+mod deployed;
 mod deployment;
 mod diff;
 mod helm_test;
@@ -19,7 +20,7 @@ use tonic::transport::Channel;
 
 use crate::cli::Exit;
 use crate::cli::access::{Access, ApiArguments};
-use crate::cli::print::{self, Cell, Colour, Table, plain};
+use crate::cli::print::{self, Cell, Colour, Table, plain, plural};
 
 /// The metrics of a node with many routes exceed gRPC's default.
 const RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -156,6 +157,7 @@ fn node_json(node: &NodeStatus) -> Value {
         });
         status.extend(known.as_object().cloned().unwrap_or_default());
         status.extend(deployment::json_of(node).as_object().cloned().unwrap_or_default());
+        status.extend(deployed::json_of(node));
     }
     status
 }
@@ -224,7 +226,8 @@ fn text_of(cluster: &Cluster, is_coloured: bool) -> String {
     for node in cluster.nodes.iter().filter(|node| node.is_overloaded) {
         let _ = writeln!(text, "node {} is overloaded", node.node_id);
     }
-    let remarks = deployment::remarks(&cluster.nodes);
+    let mut remarks = deployed::remarks(&cluster.nodes);
+    remarks.extend(deployment::remarks(&cluster.nodes));
     if !remarks.is_empty() {
         let _ = writeln!(text, "\n{}", remarks.join("\n"));
     }
@@ -330,9 +333,4 @@ fn incarnation_of(node: &NodeStatus) -> Option<u32> {
 /// A string, because some JSON parsers lose precision of 64-bit numbers.
 fn raft_id_of(raft_id: u64) -> String {
     format!("{raft_id:016x}")
-}
-
-fn plural(count: u64, what: &str) -> String {
-    let s = if count == 1 { "" } else { "s" };
-    format!("{count} {what}{s}")
 }

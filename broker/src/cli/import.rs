@@ -101,6 +101,9 @@ fn print_converted(converted: &Converted, is_json: bool) -> Exit {
             for warning in warnings {
                 print::warning(&format!("{}: {}", warning.key, warning.rule));
             }
+            print::hint(
+                "Deploy the output with `posthorn deploy FILE`, or list it in `api_files`.",
+            );
             Exit::Success
         }
         Err(errors) => {

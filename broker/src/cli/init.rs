@@ -3,6 +3,7 @@
 //! It never replaces a file. So a run for several nodes in the folder of a single one keeps its keys, tokens and APIs.
 
 mod cell;
+mod grant;
 mod helm;
 
 use std::fmt::Write as _;
@@ -20,6 +21,7 @@ use posthorn_types::ids::{CellId, ClusterName, NodeId, NotAClusterName};
 use serde_json::{Value, json};
 
 use crate::cli::init::cell::CellArguments;
+use crate::cli::init::grant::GrantArguments;
 use crate::cli::init::helm::HelmArguments;
 use crate::cli::{Exit, cluster_name, print, secret};
 
@@ -58,8 +60,11 @@ pub(super) struct InitArguments {
     like: Option<PathBuf>,
     #[command(flatten)]
     helm: HelmArguments,
+    #[command(flatten)]
+    grant: GrantArguments,
     /// Print JSON: `configs`, and the files `backend_token`, `operator_token`, `metrics_token`, `hub_key` and `events_key`.
-    /// With --cell, also `cell_token`. With --helm, `values`, `manifest` and `namespace` instead of `configs`.
+    /// With --cell, also `cell_token`. With --grant, also `deployer_token`.
+    /// With --helm, `values`, `manifest` and `namespace` instead of `configs`.
     #[arg(long)]
     json: bool,
 }
@@ -107,7 +112,7 @@ pub(super) fn init(arguments: &InitArguments) -> Exit {
 
 /// Returns what to tell the user.
 fn write(arguments: &InitArguments) -> Result<String, InitError> {
-    let InitArguments { folder, name, cell, like, json, .. } = arguments;
+    let InitArguments { folder, name, cell, like, grant, json, .. } = arguments;
     let hosts = hosts_of(arguments)?;
     let count = hosts.len();
     if let Some(twice) = cell.named_twice() {
@@ -118,32 +123,28 @@ fn write(arguments: &InitArguments) -> Result<String, InitError> {
     if let Some(taken) = in_the_way(folder, (0..count).map(folder_of)) {
         return Err(InitError::Exists(taken));
     }
-    let single = Config::load(&folder.join(CONFIG)).ok();
-    if cell.id.is_none() && single.as_ref().is_some_and(|config| config.cell.is_some()) {
-        print::warning(
-            "the node in this folder is a cell, but the new ones are not: they need --cell",
-        );
-    }
-    let single = single.map(|config| config.cluster.name);
-    if single.is_some() {
-        print::warning(&format!("the new nodes do not get your changes of {CONFIG}: repeat them"));
-    }
+    let single = name_of_single_node(arguments);
     if count == 2 {
         print::warning("two nodes stop if node 0 does: use three");
     }
     let taken = like.as_deref().map(|other| take_over(other, folder)).transpose()?;
+    if grant.apis.is_none() && folder.join(grant::TOKEN).exists() {
+        print::warning("the new nodes accept no deployments: they need --grant");
+    }
     let name = &name.clone().or(taken).or(single).map_or_else(|| cluster_name(DEFAULT_NAME), Ok)?;
     let secret = |file: &str| keep(&folder.join(file), 0o600, random);
     let tokens = [secret(BACKEND_TOKEN)?, secret(OPERATOR_TOKEN)?, secret(METRICS_TOKEN)?];
     let hub_key = secret(HUB_KEY)?;
     let cell_token = cell.id.map(|_| secret(cell::TOKEN)).transpose()?;
     let of_cell = cell_token.as_deref().map(|token| cell.settings(token)).unwrap_or_default();
+    let more = grant.principal(folder)? + &of_cell + &grant.section(grant::SECRETS);
+    let permissions = grant.backend_permissions(name);
     let events_key = keep(&folder.join(EVENTS_KEY), 0o600, secret::new)?;
-    let apis = apis(name, "http://127.0.0.1:9000/", EVENTS_KEY);
+    let apis = apis(name, grant, "http://127.0.0.1:9000/", EVENTS_KEY);
     let apis = format!("# Nodes reload this file when it changes.\n{apis}");
     let mut urls = String::new();
     // An existing file may have other APIs and stages.
-    if !folder.join(APIS).exists() {
+    if !folder.join(APIS).exists() && !grant.covers(name) {
         let host = listener_of(&hosts[0]);
         urls = addresses(name, &format!("{host}:8080"), &format!("{host}:8081"));
     }
@@ -160,16 +161,35 @@ fn write(arguments: &InitArguments) -> Result<String, InitError> {
         }
         keep(&own.join(APIS), apis_mode, || Ok(apis.clone()))?;
         authority.write(&own.join("secrets"), NodeId(node as u32), CERTIFICATE_DAYS)?;
-        keep(&own.join(CONFIG), 0o644, || Ok(config(name, node, &hosts, &tokens, &of_cell)))?;
+        keep(&own.join(CONFIG), 0o644, || {
+            Ok(config(name, node, &hosts, &tokens, &permissions, &more))
+        })?;
+        if grant.apis.is_some() {
+            let path = own.join(grant::SECRETS);
+            std::fs::create_dir_all(&path).map_err(|error| InitError::File { path, error })?;
+        }
         faults = faults.or(copy_named_files(like.as_ref().unwrap_or(folder), &own)?);
     }
     if let Some(faults) = faults {
         print::warning(&format!("correct this before you start the nodes:\n{faults}"));
     }
+    let advice = cell.advice(folder) + &grant.advice(folder);
     Ok(match json {
-        true => summary_json(folder, cell, (0..count).map(folder_of)),
-        false => secrets_text(folder) + &urls + &next_step(folder, count) + &cell.advice(folder),
+        true => summary_json(arguments, (0..count).map(folder_of)),
+        false => secrets_text(folder) + &urls + &next_step(folder, count) + &advice,
     })
+}
+
+/// The cluster of a node that the folder already has. Warns of the settings that the new nodes lack.
+fn name_of_single_node(InitArguments { folder, cell, .. }: &InitArguments) -> Option<ClusterName> {
+    let single = Config::load(&folder.join(CONFIG)).ok()?;
+    if cell.id.is_none() && single.cell.is_some() {
+        print::warning(
+            "the node in this folder is a cell, but the new ones are not: they need --cell",
+        );
+    }
+    print::warning(&format!("the new nodes do not get your changes of {CONFIG}: repeat them"));
+    Some(single.cluster.name)
 }
 
 fn hosts_of(InitArguments { nodes, hosts, .. }: &InitArguments) -> Result<Vec<String>, InitError> {
@@ -193,14 +213,10 @@ fn take_over(other: &Path, folder: &Path) -> Result<ClusterName, InitError> {
     let configs = [other.join(CONFIG), other.join("node-0").join(CONFIG)];
     let config = configs.iter().find_map(|file| Config::load(file).ok());
     let config = config.ok_or_else(|| InitError::NoCluster(other.to_owned()))?;
-    let shared =
-        [BACKEND_TOKEN, OPERATOR_TOKEN, METRICS_TOKEN, cell::TOKEN, HUB_KEY, EVENTS_KEY, APIS];
-    for file in shared {
+    let shared = [BACKEND_TOKEN, OPERATOR_TOKEN, METRICS_TOKEN, HUB_KEY, EVENTS_KEY, APIS];
+    let optional = [cell::TOKEN, grant::TOKEN].into_iter().filter(|file| other.join(file).exists());
+    for file in shared.into_iter().chain(optional) {
         let source = other.join(file);
-        // A cluster that is no cell yet has no such token.
-        if file == cell::TOKEN && !source.exists() {
-            continue;
-        }
         let text = posthorn_base::text_file::read(&source, u32::MAX.into());
         let text = text.map_err(|error| InitError::File { path: source.clone(), error })?;
         if keep(&folder.join(file), mode_of(&source), || Ok(text.clone()))? != text {
@@ -211,11 +227,10 @@ fn take_over(other: &Path, folder: &Path) -> Result<ClusterName, InitError> {
 }
 
 fn summary_json(
-    folder: &Path,
-    cell: &CellArguments,
+    InitArguments { folder, cell, grant, .. }: &InitArguments,
     nodes: impl Iterator<Item = PathBuf>,
 ) -> String {
-    let mut files = secrets_json(folder);
+    let mut files = secrets_json(folder, grant);
     files["configs"] = nodes.map(|own| own.join(CONFIG).display().to_string()).collect();
     if cell.id.is_some() {
         files["cell_token"] = folder.join(cell::TOKEN).display().to_string().into();
@@ -223,12 +238,16 @@ fn summary_json(
     format!("{files}\n")
 }
 
-fn secrets_json(folder: &Path) -> Value {
+fn secrets_json(folder: &Path, grant: &GrantArguments) -> Value {
     let at = |file: &str| folder.join(file).display().to_string();
-    json!({
+    let mut files = json!({
         "backend_token": at(BACKEND_TOKEN), "operator_token": at(OPERATOR_TOKEN),
         "metrics_token": at(METRICS_TOKEN), "hub_key": at(HUB_KEY), "events_key": at(EVENTS_KEY),
-    })
+    });
+    if grant.apis.is_some() {
+        files["deployer_token"] = at(grant::TOKEN).into();
+    }
+    files
 }
 
 /// An existing file that would be replaced. `nodes` are the folders of the nodes.
@@ -311,7 +330,10 @@ fn addresses(name: &ClusterName, edge: &str, api: &str) -> String {
     )
 }
 
-fn apis(name: &ClusterName, backend: &str, events_key: &str) -> String {
+fn apis(name: &ClusterName, grant: &GrantArguments, backend: &str, events_key: &str) -> String {
+    if grant.covers(name) {
+        return "# An API that is defined here cannot be deployed.\napis: {}\n".to_owned();
+    }
     format!(
         "# Clients connect to /client/hubs/{name}.hub, with a token. Backends post to /{name}/hub/@connections/ID.
 apis:
@@ -333,13 +355,14 @@ apis:
     )
 }
 
-/// `of_cell` continues the section `principals`.
+/// `more` continues the section `principals`.
 fn config(
     name: &ClusterName,
     node: usize,
     hosts: &[String],
     tokens: &[String; 3],
-    of_cell: &str,
+    backend_permissions: &str,
+    more: &str,
 ) -> String {
     // Nodes at one address need different ports.
     let port_of = |node: usize, first: u16| {
@@ -378,7 +401,7 @@ admin: {{ listen: \"{local}:{admin}\", console: true }}
 
 principals:
   backend:
-    permissions: [\"{name}/*/*\"]
+    permissions: [{backend_permissions}]
     token_sha256: [{backend}]
     hub_keys: [{{ key_file: {HUB_KEY} }}]
   operator:
@@ -387,7 +410,7 @@ principals:
   prometheus:
     permissions: [\"*/*/metrics\"]
     token_sha256: [{metrics}]
-{of_cell}
+{more}
 api_files: [{APIS}]
 "
     )
@@ -463,7 +486,7 @@ mod tests {
     #[test]
     fn nodes_at_one_address_get_different_ports() {
         let hosts = vec!["127.0.0.1".to_owned(); 3];
-        let text = config(&cluster_name("a").unwrap(), 1, &hosts, &Default::default(), "");
+        let text = config(&cluster_name("a").unwrap(), 1, &hosts, &Default::default(), "", "");
         let ports: Vec<_> = text.split("127.0.0.1:").skip(1).map(|rest| &rest[..4]).collect();
         assert_eq!(ports, ["7946", "7956", "7966", "7956", "7956", "8090", "8091", "9100"]);
     }

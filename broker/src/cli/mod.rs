@@ -12,6 +12,7 @@ mod completions;
 mod config;
 mod connect;
 mod connections;
+mod deployments;
 mod dev;
 mod empty_values;
 mod exit;
@@ -90,7 +91,7 @@ enum Command {
     ///
     /// With `POSTHORN_SKIP_INVALID_API_FILES=true`, errors in a node's `api_files` are only warnings.
     Check {
-        /// A node's configuration file, an API definition file, or a folder of API definition files, in YAML.
+        /// A node's configuration file, an API definition file, a folder of API definition files, or an export of deployments.
         #[arg(value_name = "FILE")]
         config: PathBuf,
         /// Print JSON: `file`, `good`, `definitions_digest`, and `errors` and `warnings`, each with `file`, `line`, `column`, `key`,
@@ -100,9 +101,11 @@ enum Command {
     },
     /// Convert an API of AWS API Gateway to an API definition file.
     ///
-    /// Prints YAML for `api_files` to standard output, and what could not be converted to standard
-    /// error.
+    /// Prints YAML for `posthorn deploy` or `api_files` to standard output, and what could not be
+    /// converted to standard error.
     Import(ImportArguments),
+    #[command(flatten)]
+    Deployment(deployments::DeploymentCommand),
     /// Show a node's effective configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -374,6 +377,7 @@ pub fn run() -> ExitCode {
             Command::Token(arguments) => token::token(&arguments),
             Command::Check { config, json } => check::check(&config, json),
             Command::Import(arguments) => import::import(&arguments),
+            Command::Deployment(command) => deployments::run(command).await,
             Command::Config(command) => config::run(&command),
             Command::Dev(arguments) => dev::dev(arguments).await,
             Command::Connect(arguments) => connect::connect(&arguments).await,

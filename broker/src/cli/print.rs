@@ -93,6 +93,13 @@ pub(super) fn warning(what: &str) {
     to_standard_error(&format!("{name} {what}\n"));
 }
 
+/// Suggests the next step to a person. Scripts do not get it, because they may treat standard error as a failure.
+pub(super) fn hint(next: &str) {
+    if io::IsTerminal::is_terminal(&io::stderr()) {
+        to_standard_error(&format!("{next}\n"));
+    }
+}
+
 /// A table whose columns are as wide as their widest cell.
 pub(super) struct Table {
     rows: Vec<Vec<Cell>>,
@@ -189,6 +196,11 @@ pub(super) fn harmless(text: &str) -> String {
         true => text.chars().map(|c| if is_kept(c) { c } else { '\u{fffd}' }).collect(),
         false => text.to_owned(),
     }
+}
+
+pub(super) fn plural(count: u64, what: &str) -> String {
+    let s = if count == 1 { "" } else { "s" };
+    format!("{count} {what}{s}")
 }
 
 /// A duration in its two largest units.

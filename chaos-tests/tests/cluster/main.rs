@@ -18,6 +18,7 @@ mod clocks;
 mod commands;
 mod connections_api;
 mod definitions;
+mod deploy_commands;
 mod deployments;
 mod dev;
 mod disconnects;

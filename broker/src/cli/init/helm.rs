@@ -13,6 +13,7 @@ use posthorn_types::hash::Sha256;
 use posthorn_types::ids::{ClusterName, NodeId};
 use serde_json::{Value, json};
 
+use super::grant::GrantArguments;
 use super::{
     APIS, AUTHORITY, BACKEND_TOKEN, CERTIFICATE_DAYS, CONFIG, DEFAULT_NAME, EVENTS_KEY, HUB_KEY,
     InitArguments, InitError, METRICS_TOKEN, OPERATOR_TOKEN, addresses, apis, in_the_way, keep,
@@ -29,6 +30,7 @@ const CERTIFICATES: &str = "secrets/authority/nodes";
 const CERTIFICATES_MIN: u8 = 5;
 /// The arguments that have no meaning for the chart.
 const FOR_MACHINES: [&str; 4] = ["hosts", "id", "others", "like"];
+const GRANT_SECRET: &str = "posthorn-deployed";
 const MOUNT: &str = "/etc/posthorn-keys";
 
 #[derive(clap::Args)]
@@ -54,6 +56,7 @@ pub(super) struct Image {
 
 struct Release<'a> {
     folder: &'a Path,
+    grant: &'a GrantArguments,
     name: ClusterName,
     namespace: String,
     is_namespace_new: bool,
@@ -62,7 +65,7 @@ struct Release<'a> {
 
 /// Returns what to tell the user.
 pub(super) fn write(arguments: &InitArguments, image: &Image) -> Result<String, InitError> {
-    let InitArguments { folder, name, nodes, helm, .. } = arguments;
+    let InitArguments { folder, name, nodes, helm, grant, .. } = arguments;
     let own = [VALUES, MANIFEST, CERTIFICATES].map(|file| folder.join(file));
     let taken = own.into_iter().find(|path| path.symlink_metadata().is_ok());
     if let Some(taken) = taken.or_else(|| in_the_way(folder, std::iter::empty())) {
@@ -80,6 +83,7 @@ pub(super) fn write(arguments: &InitArguments, image: &Image) -> Result<String, 
     let name = name.clone().or(single).map_or_else(|| cluster_name(DEFAULT_NAME), Ok)?;
     let release = Release {
         folder,
+        grant,
         namespace: helm.namespace.clone().unwrap_or_else(|| name.to_string()),
         is_namespace_new: helm.namespace.is_none(),
         name,
@@ -95,15 +99,20 @@ pub(super) fn write(arguments: &InitArguments, image: &Image) -> Result<String, 
 
 impl Release<'_> {
     fn values(&self, Image { repository, tag, digest }: &Image) -> Result<String, InitError> {
-        let Release { name, nodes, .. } = self;
+        let Release { name, nodes, grant, .. } = self;
         let hash = |file| self.key(file).map(|token| Sha256::of(token.trim().as_bytes()));
         let backend = hash(BACKEND_TOKEN)?;
         let operator = hash(OPERATOR_TOKEN)?;
         let metrics = hash(METRICS_TOKEN)?;
         let voters = voters_among(usize::from(*nodes));
         let nodes_max = self.nodes_max();
-        let apis = apis(name, "http://backend:9000/", &format!("{MOUNT}/events.key"));
-        let apis = apis.trim_end().replace('\n', "\n  ");
+        let apis = apis(name, grant, "http://backend:9000/", &format!("{MOUNT}/events.key"));
+        let permissions = grant.backend_permissions(name);
+        let section = grant.section(&format!("/etc/posthorn-grants/{GRANT_SECRET}"));
+        let mount = grant.apis.as_ref().map(|_| format!("grantSecrets: [{GRANT_SECRET}]\n"));
+        let mount = mount.unwrap_or_default();
+        let rest = grant.principal(self.folder)? + &section + &apis;
+        let rest = rest.trim_end().replace('\n', "\n  ");
         Ok(format!(
             r#"# Values for the Helm chart, whose own values.yaml explains them. This file contains no secret.
 image: {{ repository: "{repository}", tag: "{tag}", digest: "{digest}" }}
@@ -114,7 +123,7 @@ extraVolumes: [{{ name: keys, secret: {{ secretName: posthorn-keys }} }}]
 extraVolumeMounts: [{{ name: keys, mountPath: {MOUNT}, readOnly: true }}]
 prometheus: {{ tokenSecret: {{ name: posthorn-metrics, key: token }} }}
 test: {{ secretName: posthorn-keys }}
-
+{mount}
 # Only clients inside Kubernetes can connect. For others:
 # ingress: {{ enabled: true, hosts: [ws.example.com], tlsSecretName: ws-example-com }}
 
@@ -123,7 +132,7 @@ config:
   edge: {{ balance: {{}} }}
   principals:
     backend:
-      permissions: ["{name}/*/*"]
+      permissions: [{permissions}]
       token_sha256: ["{backend}"]
       hub_keys: [{{ key_file: {MOUNT}/hub.key }}]
     operator:
@@ -132,7 +141,7 @@ config:
     prometheus:
       permissions: ["*/*/metrics"]
       token_sha256: ["{metrics}"]
-  {apis}
+  {rest}
 "#
         ))
     }
@@ -193,10 +202,12 @@ config:
     }
 
     fn summary(&self) -> String {
-        let Release { folder, name, namespace, .. } = self;
+        let Release { folder, name, namespace, grant, .. } = self;
         let secrets = secrets_text(folder);
         let edge = format!("posthorn.{namespace}");
         let addresses = addresses(name, &edge, &format!("posthorn-api.{namespace}:8081"));
+        let addresses = if grant.covers(name) { "" } else { &addresses };
+        let advice = grant.advice(folder);
         let manifest = shown(folder, MANIFEST);
         let values = shown(folder, VALUES);
         format!(
@@ -204,12 +215,12 @@ config:
   kubectl create -f {manifest}
   helm install posthorn deploy/helm/posthorn -n {namespace} -f {values} --wait
   helm test posthorn -n {namespace} --logs
-"
+{advice}"
         )
     }
 
     fn summary_json(&self) -> String {
-        let mut files = secrets_json(self.folder);
+        let mut files = secrets_json(self.folder, self.grant);
         files["values"] = self.folder.join(VALUES).display().to_string().into();
         files["manifest"] = self.folder.join(MANIFEST).display().to_string().into();
         files["namespace"] = self.namespace.as_str().into();

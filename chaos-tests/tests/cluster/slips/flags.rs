@@ -16,6 +16,7 @@ use crate::commands::Ended;
 
 /// It is no host name, so no command looks it up.
 const UNKNOWN: &str = "no such thing";
+const GRANT: &str = "deployed_apis: { '*': { allow_anonymous: true } }\n";
 const API: &str = "apis: { dev: { stages: { dev: { clients: [plain, hub], history: [{ groups: room }, { groups: prices, keep: latest }] } } } }";
 
 #[derive(Deserialize)]
@@ -41,9 +42,9 @@ struct Terminal {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_slip_in_an_argument_is_reported() {
-    let cluster = Cluster::of(1)
-        .apis(API)
-        .settings(format!("{HUB_PRINCIPAL}api: {{ listen: '{{ip}}:0', allow_anonymous: true }}\n"));
+    let cluster = Cluster::of(1).apis(API).settings(format!(
+        "{HUB_PRINCIPAL}{GRANT}api: {{ listen: '{{ip}}:0', allow_anonymous: true }}\n"
+    ));
     let terminal = Terminal { cluster: cluster.start().await, table: table::read("flags.yaml") };
     let mut root = posthorn::cli::command().disable_help_subcommand(true);
     root.build();

@@ -29,11 +29,17 @@ values:
   duration_s: 1s
   to_cell: "1"
   history read cell: "0"
+  # `deploy` creates this stage, and `apis remove` is the last to use it.
+  deploy file: "{tests}/../../docs/examples/greeting.yaml"
+  stages: prod
+  stage_path: greeting/prod
+  apis restore file: "{tests}/cluster/slips/export.json"
 
 # The arguments that a command gets beside its required ones. `dev` ends because a port is in use.
 also:
   dev: [ip, base_port]
   token: [config]
+  deploy: [file, stages]
   cluster wait: [definitions, timeout_s]
   bans block: [user]
   bans lift: [user]
@@ -62,7 +68,8 @@ silent:
     - unknown --user
     - unknown groups add groups
     - unknown groups remove groups
-  The folder is created:
+  The file or folder is created:
+    - unknown apis export --output
     - unknown folder
     - unknown certs --dir
     - unknown cluster bundle --dir

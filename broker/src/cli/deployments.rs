@@ -1,0 +1,59 @@
+//! `posthorn deploy`, `rollback` and `apis`: change the APIs of a running cluster.
+//!
+//! These commands call only `DeploymentService`, so the permission `API/*/deploy` is enough.
+
+mod arguments;
+mod backup;
+mod change;
+mod deploy;
+mod service;
+mod stages;
+
+use self::arguments::ApisCommand;
+pub(super) use self::arguments::DeploymentCommand;
+use crate::cli::{Exit, print};
+
+pub(super) async fn run(command: DeploymentCommand) -> Exit {
+    let done = match command {
+        DeploymentCommand::Deploy(arguments) => Box::pin(deploy::deploy(&arguments)).await,
+        DeploymentCommand::Rollback(arguments) => Box::pin(deploy::rollback(&arguments)).await,
+        DeploymentCommand::Apis(command) => Box::pin(apis(command)).await,
+    };
+    done.err().unwrap_or(Exit::Success)
+}
+
+async fn apis(command: ApisCommand) -> Result<(), Exit> {
+    match command {
+        ApisCommand::List(arguments) => stages::list(&arguments).await,
+        ApisCommand::Get(arguments) => stages::get(&arguments).await,
+        ApisCommand::Remove(arguments) => stages::remove(&arguments).await,
+        ApisCommand::Export(arguments) => backup::export(&arguments).await,
+        ApisCommand::Restore(arguments) => backup::restore(&arguments).await,
+    }
+}
+
+/// Prints an error that may quote a document, and returns `exit`.
+fn fail(exit: Exit, what: &str, next: Option<&str>) -> Exit {
+    print::failure(&print::plain(what), next);
+    exit
+}
+
+fn invalid_file(errors: &posthorn_config::ConfigErrors) -> Exit {
+    for error in &errors.0 {
+        fail(Exit::Usage, &error.to_string(), None);
+    }
+    Exit::Usage
+}
+
+fn warn(what: &str) {
+    print::warning(&print::plain(what));
+}
+
+/// Prints a line about a change. A closed pipe must not end the command before its last change.
+fn report(line: &str) {
+    let _ = print::line(&print::plain(line));
+}
+
+fn report_json(value: &serde_json::Value) {
+    let _ = print::json(value);
+}

@@ -1,0 +1,182 @@
+//! The arguments of the commands for deployments.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use crate::cli::access::ApiArguments;
+
+#[derive(clap::Subcommand)]
+pub(in crate::cli) enum DeploymentCommand {
+    /// Deploy an API file to a stage of a running cluster, or promote one stage's deployment to another.
+    ///
+    /// Needs the permission `API/*/deploy`, and a grant in the nodes' `deployed_apis`. Prints the differences, and succeeds once
+    /// every node serves them. Clients stay connected.
+    Deploy(DeployArguments),
+    /// Return a stage to its previous deployment. A second rollback undoes the first.
+    Rollback(RollbackArguments),
+    /// List, show, export, restore and remove deployed APIs.
+    #[command(subcommand)]
+    Apis(ApisCommand),
+}
+
+#[derive(clap::Subcommand)]
+pub(in crate::cli) enum ApisCommand {
+    /// List the deployed stages, or the history of one API. APIs from the nodes' files are not listed.
+    List(ListArguments),
+    /// Print the API file that a stage serves. Needs the permission `API/*/deploy`.
+    Get(GetArguments),
+    /// Save the current document of each stage that you may deploy. Fails if there is none.
+    Export(ExportArguments),
+    /// Deploy the stages of an export that the cluster lacks. Existing stages do not change, so you can repeat the command.
+    Restore(RestoreArguments),
+    /// Close a stage's connections, delete its histories, and remove it. Removing the last stage deletes the API's deployments.
+    Remove(RemoveArguments),
+}
+
+#[derive(clap::Args)]
+pub(super) struct CallArguments {
+    #[command(flatten)]
+    pub api: ApiArguments,
+    /// Repeat a call for this many seconds while the cluster is unavailable, or its outcome is unknown.
+    #[arg(long, default_value_t = 60, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..))]
+    pub timeout_s: u16,
+}
+
+#[derive(clap::Args)]
+pub(super) struct ChangeArguments {
+    /// Check the change at every node and print its differences, but change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Allow a change that removes a stage's authorization, or the API's hub.
+    #[arg(long)]
+    pub force: bool,
+    /// Allow an API that the nodes' files define. Nodes serve the deployment once the file is removed.
+    #[arg(long)]
+    pub behind_file: bool,
+    /// A note for the stage's history, such as a commit. At most 256 bytes.
+    #[arg(long, value_name = "TEXT")]
+    pub note: Option<String>,
+    /// Print one line of JSON per change: `api_id`, `stages`, `deployment`, `revision`, `nodes`, `dry_run`, `warnings`,
+    /// `needs_force`, and `differences` with `stage`, `key`, `before`, `after`.
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(clap::Args)]
+pub(in crate::cli) struct DeployArguments {
+    /// An API file in YAML or JSON, such as the output of `posthorn import`. Several APIs are all checked first, and then deployed
+    /// one by one.
+    #[arg(value_name = "FILE", required_unless_present = "promote")]
+    pub(super) file: Option<PathBuf>,
+    /// Instead of a file, use the deployment that this stage serves.
+    #[arg(long, value_name = "API/STAGE", conflicts_with = "file", requires = "stages")]
+    pub(super) promote: Option<StagePath>,
+    /// The stage to change. Can be repeated. Required unless each API of the file has only one stage.
+    #[arg(long = "stage", value_name = "STAGE")]
+    pub(super) stages: Vec<String>,
+    #[command(flatten)]
+    pub(super) change: ChangeArguments,
+    #[command(flatten)]
+    pub(super) call: CallArguments,
+}
+
+#[derive(clap::Args)]
+pub(in crate::cli) struct RollbackArguments {
+    /// The stage, such as chat/prod.
+    #[arg(value_name = "API/STAGE")]
+    pub(super) stage_path: StagePath,
+    /// Use this deployment instead of the previous one. `posthorn apis list API` shows the numbers.
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) to: Option<u64>,
+    #[command(flatten)]
+    pub(super) change: ChangeArguments,
+    #[command(flatten)]
+    pub(super) call: CallArguments,
+}
+
+#[derive(clap::Args)]
+pub(in crate::cli) struct ListArguments {
+    /// List only this API, with the earlier deployments of each stage.
+    #[arg(value_name = "API")]
+    pub(super) api_id: Option<String>,
+    /// Print one line of JSON per stage: `api_id`, `stage`, `deployment`, `previous_deployment`, `digest`, `revision`, `state`,
+    /// and `history` with `deployment`, `author`, `at_ms`, `note`.
+    #[arg(long)]
+    pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) call: CallArguments,
+}
+
+#[derive(clap::Args)]
+pub(in crate::cli) struct GetArguments {
+    /// The stage, such as chat/prod.
+    #[arg(value_name = "API/STAGE")]
+    pub(super) stage_path: StagePath,
+    /// Print JSON instead of YAML.
+    #[arg(long)]
+    pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) call: CallArguments,
+}
+
+#[derive(clap::Args)]
+pub(in crate::cli) struct ExportArguments {
+    /// Write or replace this file, with mode 0600. The default is standard output.
+    #[arg(long, value_name = "FILE")]
+    pub(super) output: Option<PathBuf>,
+    /// Print the export in one line. With --output, print JSON: `file`, `stages`, `revision`.
+    #[arg(long)]
+    pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) call: CallArguments,
+}
+
+#[derive(clap::Args)]
+pub(in crate::cli) struct RestoreArguments {
+    /// The output of `posthorn apis export`, or a node's `deployments.json`.
+    #[arg(value_name = "FILE")]
+    pub(super) file: PathBuf,
+    #[command(flatten)]
+    pub(super) change: ChangeArguments,
+    #[command(flatten)]
+    pub(super) call: CallArguments,
+}
+
+#[derive(clap::Args)]
+pub(in crate::cli) struct RemoveArguments {
+    /// The stage, such as chat/dev.
+    #[arg(value_name = "API/STAGE")]
+    pub(super) stage_path: StagePath,
+    /// Print JSON: `api_id`, `stage`, `closed`, `is_api_removed`.
+    #[arg(long)]
+    pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) call: CallArguments,
+}
+
+#[derive(Clone)]
+pub(super) struct StagePath {
+    pub api_id: String,
+    pub stage: String,
+}
+
+impl FromStr for StagePath {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<StagePath, Self::Err> {
+        let parts: Vec<_> = text.strip_prefix('/').unwrap_or(text).split('/').collect();
+        match parts[..] {
+            [api_id, stage] if !api_id.is_empty() && !stage.is_empty() => {
+                Ok(StagePath { api_id: api_id.to_owned(), stage: stage.to_owned() })
+            }
+            _ => Err("expected an API and a stage, such as chat/prod"),
+        }
+    }
+}
+
+impl fmt::Display for StagePath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.api_id, self.stage)
+    }
+}

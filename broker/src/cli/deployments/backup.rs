@@ -1,0 +1,140 @@
+//! `posthorn apis export` and `restore`.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::slice;
+
+use posthorn_base::ids;
+use posthorn_config::deployed::{Export, ExportedStage};
+use posthorn_proto::v1::deploy_request::Source;
+use serde_json::json;
+
+use super::arguments::{ChangeArguments, ExportArguments, RestoreArguments};
+use super::change::Change;
+use super::service::Service;
+use super::{fail, invalid_file, report, report_json, warn};
+use crate::cli::Exit;
+use crate::cli::print::{self, plural};
+
+pub(super) async fn export(arguments: &ExportArguments) -> Result<(), Exit> {
+    let mut service = Service::connect(&arguments.call).await?;
+    let export = collect(&mut service).await?;
+    // After a loss of all data, a scheduled export must not replace the backup with an empty one.
+    if export.stages.is_empty() {
+        let next =
+            "an export has the deployed APIs for which you have the permission `API/*/deploy`";
+        return Err(fail(Exit::Failed, "there is no stage to export", Some(next)));
+    }
+    let value = json!(export);
+    let text = print::escape_json(&format!("{value:#}\n"));
+    let Some(file) = &arguments.output else {
+        return if arguments.json { print::json(&value) } else { print::text(&text) };
+    };
+    let name = file.display().to_string();
+    replace(file, &text).map_err(|error| fail(Exit::Failed, &format!("{name}: {error}"), None))?;
+    let count = export.stages.len() as u64;
+    if arguments.json {
+        report_json(&json!({ "file": name, "stages": count, "revision": export.revision }));
+    } else {
+        report(&format!("exported {} to {name}", plural(count, "stage")));
+    }
+    Ok(())
+}
+
+pub(super) async fn restore(arguments: &RestoreArguments) -> Result<(), Exit> {
+    let mut export = Export::read(&arguments.file).map_err(|errors| invalid_file(&errors))?;
+    if export.stages.is_empty() {
+        warn(&format!("{} has no stage to restore", arguments.file.display()));
+    }
+    // The new numbers keep the order of the old ones.
+    export.stages.sort_by_key(|stage| stage.deployment);
+    let mut service = Service::connect(&arguments.call).await?;
+    // A wrong token fails here, instead of once for each stage.
+    service.list("").await?;
+    let mut failed = Vec::new();
+    for stage in &export.stages {
+        match restore_stage(&mut service, &arguments.change, &export, stage).await {
+            Ok(()) => (),
+            Err(exit @ (Exit::Unavailable | Exit::Unknown)) => return Err(exit),
+            // One team's stage must not keep the others down.
+            Err(_) => failed.push(format!("{}/{}", stage.api_id, stage.stage)),
+        }
+    }
+    if failed.is_empty() {
+        return Ok(());
+    }
+    let what = format!("not restored: {}", failed.join(", "));
+    Err(fail(Exit::Failed, &what, Some("correct the errors above, and repeat the command")))
+}
+
+/// Deployments never change, so the export shows the moment of its one listing.
+async fn collect(service: &mut Service<'_>) -> Result<Export, Exit> {
+    let listed = service.list("").await?;
+    let revisions = listed.apis.iter().map(|api| &api.revision).chain([&listed.absent_revision]);
+    let number = |revision: &&String| revision.rsplit('-').next()?.parse::<u64>().ok();
+    let revision = revisions.max_by_key(number).cloned().unwrap_or_default();
+    let mut stages = Vec::new();
+    for api in &listed.apis {
+        let api_id = &api.api_id;
+        if !api.may_deploy {
+            warn(&format!("{api_id} is left out: it needs the permission `{api_id}/*/deploy`"));
+            continue;
+        }
+        for stage in api.stages.iter().filter(|stage| !stage.is_closing) {
+            stages.push(ExportedStage {
+                api_id: api_id.clone(),
+                stage: stage.name.clone(),
+                deployment: stage.deployment,
+                note: stage.history.first().map(|change| change.note.clone()).unwrap_or_default(),
+                document: service.document(api_id, stage.deployment).await?,
+            });
+        }
+    }
+    Ok(Export { posthorn_export: Export::FORMAT, revision, stages })
+}
+
+/// Replaces a file in one step, so that a failure keeps the previous export.
+fn replace(file: &Path, text: &str) -> io::Result<()> {
+    if file.symlink_metadata().is_ok_and(|existing| !existing.is_file()) {
+        return Err(io::Error::other("--output must be a regular file"));
+    }
+    let draft = file.with_extension(format!("{:08x}", u32::from_le_bytes(ids::random())));
+    let mut open = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
+    let written = open.write_all(text.as_bytes()).and_then(|()| open.sync_all());
+    written.and_then(|()| fs::rename(&draft, file)).inspect_err(|_| _ = fs::remove_file(&draft))
+}
+
+async fn restore_stage(
+    service: &mut Service<'_>,
+    arguments: &ChangeArguments,
+    export: &Export,
+    exported: &ExportedStage,
+) -> Result<(), Exit> {
+    let ExportedStage { api_id, stage, note, document, .. } = exported;
+    let mut listed = service.list(api_id).await?;
+    let api = listed.apis.pop().unwrap_or_default();
+    if let Some(existing) = api.stages.iter().find(|existing| existing.name == *stage) {
+        if existing.is_closing {
+            let what = format!("{api_id}/{stage} is being removed");
+            return Err(fail(Exit::Failed, &what, Some("finish that with `posthorn apis remove`")));
+        }
+        if service.document(api_id, existing.deployment).await? != *document {
+            warn(&format!("{api_id}/{stage} is kept, although it differs from the export"));
+        } else if !arguments.json {
+            report(&format!("{api_id}/{stage} already has this document"));
+        }
+        return Ok(());
+    }
+    let source = Source::Document(document.to_string());
+    let mut request = arguments.request(api_id, source, slice::from_ref(stage));
+    request.note.clone_from(arguments.note.as_ref().unwrap_or(note));
+    request.expected_revision =
+        if api.stages.is_empty() { listed.absent_revision } else { api.revision };
+    // A second stage can end the hub's short address, which the exported API did not have either.
+    let is_exported =
+        |name: &str| export.stages.iter().any(|one| one.api_id == *api_id && one.stage == name);
+    request.force |= api.stages.iter().all(|existing| is_exported(&existing.name));
+    Change::check(service, arguments, request, None).await?.apply(service).await
+}

@@ -1,0 +1,151 @@
+//! One change of an API. A dry run comes first, and its revision makes sure that exactly its differences are deployed.
+
+use std::path::Path;
+
+use posthorn_base::ids;
+use posthorn_proto::v1::deploy_request::Source;
+use posthorn_proto::v1::{DeployRequest, DeployResponse, Difference};
+use serde_json::{Value, json};
+
+use super::arguments::ChangeArguments;
+use super::service::{Service, located};
+use super::{fail, report, report_json, warn};
+use crate::cli::Exit;
+use crate::cli::print::plural;
+
+/// A node cuts its list of differences at this length.
+const DIFFERENCES_MAX: usize = 500;
+
+/// A change that every node has accepted in a dry run.
+pub(super) struct Change<'a> {
+    arguments: &'a ChangeArguments,
+    file: Option<&'a Path>,
+    request: DeployRequest,
+    preview: DeployResponse,
+}
+
+impl ChangeArguments {
+    pub(super) fn request(&self, api_id: &str, source: Source, stages: &[String]) -> DeployRequest {
+        let mut stages = stages.to_vec();
+        stages.sort();
+        stages.dedup();
+        DeployRequest {
+            api_id: api_id.to_owned(),
+            source: Some(source),
+            stages,
+            note: self.note.clone().unwrap_or_default(),
+            force: self.force,
+            behind_file: self.behind_file,
+            ..DeployRequest::default()
+        }
+    }
+}
+
+impl<'a> Change<'a> {
+    /// Makes the dry run, and prints its warnings. `file` is the source of the request's document.
+    pub async fn check(
+        service: &mut Service<'_>,
+        arguments: &'a ChangeArguments,
+        mut request: DeployRequest,
+        file: Option<&'a Path>,
+    ) -> Result<Change<'a>, Exit> {
+        request.dry_run = true;
+        let preview = service.deploy(&request, file).await?;
+        for warning in preview.warnings.iter().chain(&preview.needs_force) {
+            warn(&located(file, warning));
+        }
+        let change = Change { arguments, file, request, preview };
+        if change.preview.needs_force.is_empty() || change.request.force {
+            return Ok(change);
+        }
+        change.print_differences();
+        if arguments.json {
+            report_json(&change.json(&change.preview));
+        }
+        let what = format!("NEEDS_FORCE: {} was not changed", change.request.api_id);
+        Err(fail(Exit::Failed, &what, Some("read the warnings. If you intend this, add --force")))
+    }
+
+    pub fn print_differences(&self) {
+        if self.arguments.json {
+            return;
+        }
+        for stage in &self.request.stages {
+            report(&format!("{}/{stage}:", self.request.api_id));
+            let all = &self.preview.differences;
+            let own: Vec<_> = all.iter().filter(|one| one.stage == *stage).collect();
+            for difference in &own {
+                report(&line_of(difference));
+            }
+            if all.len() >= DIFFERENCES_MAX {
+                report("  further differences may be missing");
+            } else if own.is_empty() {
+                report("  no differences");
+            }
+        }
+    }
+
+    /// Deploys the change, unless the command is a dry run. Prints the result.
+    pub async fn apply(mut self, service: &mut Service<'_>) -> Result<(), Exit> {
+        if self.arguments.dry_run {
+            self.print_result(&self.preview);
+            return Ok(());
+        }
+        self.request.dry_run = false;
+        self.request.expected_revision.clone_from(&self.preview.revision);
+        self.request.request_id = format!("{:032x}", u128::from_le_bytes(ids::random()));
+        let done = service.deploy(&self.request, self.file).await?;
+        for warning in &done.warnings {
+            if !self.preview.warnings.contains(warning) {
+                warn(&located(self.file, warning));
+                self.preview.warnings.push(warning.clone());
+            }
+        }
+        self.print_result(&done);
+        Ok(())
+    }
+
+    fn print_result(&self, result: &DeployResponse) {
+        if self.arguments.json {
+            return report_json(&self.json(result));
+        }
+        let DeployRequest { api_id, stages, dry_run, behind_file, .. } = &self.request;
+        let paths: Vec<_> = stages.iter().map(|stage| format!("/{api_id}/{stage}")).collect();
+        let paths = paths.join(", ");
+        let nodes = plural(result.nodes.into(), "node");
+        let number = result.deployment;
+        if *dry_run {
+            report(&format!("dry run: {nodes} checked {paths}, and nothing was changed"));
+        } else if *behind_file {
+            report(&format!(
+                "deployment {number} is stored at {nodes}, and is live once no file defines the API: {paths}"
+            ));
+        } else {
+            report(&format!("deployment {number} is live at {nodes}: {paths}"));
+        }
+    }
+
+    fn json(&self, result: &DeployResponse) -> Value {
+        let given = |text: &String| (!text.is_empty()).then(|| text.clone());
+        let difference = |Difference { stage, key, before, after }: &Difference| json!({ "stage": stage, "key": key, "before": given(before), "after": given(after) });
+        json!({
+            "api_id": self.request.api_id,
+            "stages": self.request.stages,
+            "deployment": (result.deployment != 0).then_some(result.deployment),
+            "revision": result.revision,
+            "nodes": result.nodes,
+            "dry_run": self.request.dry_run,
+            "differences": self.preview.differences.iter().map(difference).collect::<Value>(),
+            "warnings": self.preview.warnings,
+            "needs_force": self.preview.needs_force,
+        })
+    }
+}
+
+fn line_of(Difference { key, before, after, .. }: &Difference) -> String {
+    match (&**before, &**after) {
+        ("", _) => format!("  + {key}: {after}"),
+        (_, "") => format!("  - {key}: {before}"),
+        _ => format!("  ~ {key}: {before} -> {after}"),
+    }
+}

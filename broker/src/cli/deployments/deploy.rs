@@ -1,0 +1,115 @@
+//! `posthorn deploy` and `posthorn rollback`.
+
+use std::path::Path;
+use std::slice;
+
+use posthorn_config::deployed::Document;
+use posthorn_proto::v1::deploy_request::Source;
+use posthorn_proto::v1::{DeployRequest, DeployedApi};
+
+use super::arguments::{ChangeArguments, DeployArguments, RollbackArguments};
+use super::change::Change;
+use super::service::Service;
+use super::{fail, invalid_file, warn};
+use crate::cli::Exit;
+
+pub(super) async fn deploy(arguments: &DeployArguments) -> Result<(), Exit> {
+    let DeployArguments { file, promote, stages, change, call } = arguments;
+    if let Some(source) = promote {
+        let mut service = Service::connect(call).await?;
+        let (api, stage) = service.stage(source).await?;
+        return move_stages(&mut service, change, api, stage.deployment, stages).await;
+    }
+    // The parser requires a file or --promote.
+    let file = file.as_deref().ok_or(Exit::Usage)?;
+    let requests = requests_for(file, stages, change)?;
+    let mut service = Service::connect(call).await?;
+    let mut checked = Vec::new();
+    for request in requests {
+        checked.push(Change::check(&mut service, change, request, Some(file)).await?);
+    }
+    for change in checked {
+        change.print_differences();
+        change.apply(&mut service).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn rollback(arguments: &RollbackArguments) -> Result<(), Exit> {
+    let RollbackArguments { stage_path, to, change, call } = arguments;
+    let mut service = Service::connect(call).await?;
+    let (api, stage) = service.stage(stage_path).await?;
+    let deployment = to.unwrap_or(stage.previous_deployment);
+    if deployment == 0 {
+        let next = "choose one with --to NUMBER. `posthorn apis list API` shows the numbers";
+        let what = format!("{stage_path} has no previous deployment");
+        return Err(fail(Exit::Failed, &what, Some(next)));
+    }
+    move_stages(&mut service, change, api, deployment, slice::from_ref(&stage.name)).await
+}
+
+/// Fails if the API has changed since `deployment` was chosen from it.
+async fn move_stages(
+    service: &mut Service<'_>,
+    arguments: &ChangeArguments,
+    api: DeployedApi,
+    deployment: u64,
+    stages: &[String],
+) -> Result<(), Exit> {
+    let mut request = arguments.request(&api.api_id, Source::Deployment(deployment), stages);
+    request.expected_revision = api.revision;
+    let change = Change::check(service, arguments, request, None).await?;
+    change.print_differences();
+    change.apply(service).await
+}
+
+/// Each API of the file is deployed to those of the `named` stages that it defines.
+fn requests_for(
+    file: &Path,
+    named: &[String],
+    arguments: &ChangeArguments,
+) -> Result<Vec<DeployRequest>, Exit> {
+    let invalid =
+        |rule: &str, next| fail(Exit::Usage, &format!("{}: {rule}", file.display()), next);
+    let (documents, warnings) = Document::all_in(file).map_err(|errors| invalid_file(&errors))?;
+    for warning in warnings {
+        warn(&warning.to_string());
+    }
+    let defined: Vec<_> = documents.iter().flat_map(Document::stages).collect();
+    if let Some(unknown) = named.iter().find(|stage| !defined.contains(stage)) {
+        let next = "correct --stage, or add the stage to the API's `stages`";
+        return Err(invalid(&format!("no API has the stage `{unknown}`"), Some(next)));
+    }
+    let mut requests = Vec::new();
+    for document in &documents {
+        let api_id = document.api_id();
+        let mut stages = document.stages();
+        if stages.is_empty() {
+            return Err(invalid(
+                &format!("apis.{api_id}.stages: add a stage, such as `dev: {{}}`"),
+                None,
+            ));
+        }
+        if named.is_empty() && stages.len() > 1 {
+            let rule = format!("{api_id} has several stages: {}", stages.join(", "));
+            return Err(invalid(&rule, Some("choose with --stage STAGE, which can be repeated")));
+        }
+        stages.retain(|stage| named.is_empty() || named.contains(stage));
+        if stages.is_empty() {
+            warn(&format!("{api_id} is skipped, because --stage names none of its stages"));
+            continue;
+        }
+        let json = document.to_json();
+        // A node rejects a very large request unread, and then cannot name the API.
+        if json.len() > Document::BYTES_MAX {
+            let rule = format!(
+                "apis.{api_id}: has {} bytes as JSON, but the maximum is {}",
+                json.len(),
+                Document::BYTES_MAX
+            );
+            return Err(invalid(&rule, Some("put a larger API into the nodes' `api_files`")));
+        }
+        requests.push(arguments.request(api_id, Source::Document(json), &stages));
+    }
+    Ok(requests)
+}

@@ -1,0 +1,226 @@
+//! Calls `DeploymentService`, repeats calls that may succeed later, and explains errors.
+//!
+//! Invariants:
+//!
+//! * All attempts of a call send the same request, so its ID and revision keep it from taking effect twice.
+//! * Once an attempt may have taken effect, no later error claims that nothing was done.
+
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use posthorn_config::deployed::locate;
+use posthorn_proto::v1::deployment_service_client::DeploymentServiceClient;
+use posthorn_proto::v1::{
+    DeployRequest, DeployResponse, DeployedApi, DeployedStage, GetDeploymentRequest,
+    ListDeploymentsRequest, ListDeploymentsResponse, RemoveStageRequest, RemoveStageResponse,
+};
+use serde_json::Value;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+use tonic_types::StatusExt as _;
+
+use super::arguments::{CallArguments, StagePath};
+use super::{fail, warn};
+use crate::cli::Exit;
+use crate::cli::access::Access;
+
+/// Longer than the eviction of a silent node, for which a change waits.
+const ATTEMPT_MAX: Duration = Duration::from_secs(20);
+const ATTEMPT_MIN: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const LIST_STAGES: &str = "`posthorn apis list` shows the deployed stages that you may see";
+
+type Client = DeploymentServiceClient<Channel>;
+type Method<T, R> = fn(&mut Client, Request<T>) -> BoxFuture<'_, Result<Response<R>, Status>>;
+
+pub(super) struct Service<'a> {
+    arguments: &'a CallArguments,
+    access: Access,
+    /// Until a node has answered, a broken connection suggests a wrong address, and is not retried.
+    has_answered: bool,
+}
+
+struct CallError {
+    last: Status,
+    /// The most definite error of an attempt that may have taken effect.
+    unknown: Option<Status>,
+}
+
+impl<'a> Service<'a> {
+    pub async fn connect(arguments: &'a CallArguments) -> Result<Service<'a>, Exit> {
+        let access = arguments.api.connect().await?;
+        Ok(Service { arguments, access, has_answered: false })
+    }
+
+    /// An empty ID lists all APIs.
+    pub async fn list(&mut self, api_id: &str) -> Result<ListDeploymentsResponse, Exit> {
+        let request = ListDeploymentsRequest { api_id: api_id.to_owned() };
+        let listed = self.call(&request, |client, one| client.list_deployments(one).boxed()).await;
+        listed.map_err(|error| self.explain(&error.last, None))
+    }
+
+    pub async fn api(&mut self, api_id: &str) -> Result<DeployedApi, Exit> {
+        let missing = format!("the API `{api_id}` has no deployment");
+        let api = self.list(api_id).await?.apis.pop();
+        api.ok_or_else(|| fail(Exit::Usage, &missing, Some(LIST_STAGES)))
+    }
+
+    pub async fn stage(&mut self, path: &StagePath) -> Result<(DeployedApi, DeployedStage), Exit> {
+        let api = self.api(&path.api_id).await?;
+        let Some(stage) = api.stages.iter().find(|stage| stage.name == path.stage).cloned() else {
+            return Err(fail(Exit::Usage, &format!("{path} has no deployment"), Some(LIST_STAGES)));
+        };
+        Ok((api, stage))
+    }
+
+    /// Never returns the masked form, which someone might save and deploy.
+    pub async fn document(&mut self, api_id: &str, deployment: u64) -> Result<Value, Exit> {
+        let request = GetDeploymentRequest { api_id: api_id.to_owned(), deployment };
+        let answer = self.call(&request, |client, one| client.get_deployment(one).boxed()).await;
+        let document = answer.map_err(|error| self.explain(&error.last, None))?.document;
+        if document.is_empty() {
+            let what = format!("reading a document needs the permission `{api_id}/*/deploy`");
+            return Err(fail(Exit::Failed, &what, Some("the console shows it without secrets")));
+        }
+        serde_json::from_str(&document).map_err(|error| {
+            fail(Exit::Failed, &format!("deployment {deployment} of {api_id}: {error}"), None)
+        })
+    }
+
+    /// `file` is the source of the request's document.
+    pub async fn deploy(
+        &mut self,
+        request: &DeployRequest,
+        file: Option<&Path>,
+    ) -> Result<DeployResponse, Exit> {
+        let answer = self.call(request, |client, one| client.deploy(one).boxed()).await;
+        answer.map_err(|error| match error.unknown {
+            Some(unknown) if !request.dry_run => {
+                let next = "`posthorn apis list` shows each stage's deployment, and `posthorn cluster status` the nodes";
+                explain_unknown(&unknown, next)
+            }
+            _ => self.explain(&error.last, file),
+        })
+    }
+
+    /// None if an attempt has removed the stage, but its answer was lost.
+    pub async fn remove(
+        &mut self,
+        request: &RemoveStageRequest,
+    ) -> Result<Option<RemoveStageResponse>, Exit> {
+        match self.call(request, |client, one| client.remove_stage(one).boxed()).await {
+            Ok(removed) => Ok(Some(removed)),
+            Err(CallError { last, unknown: None }) => Err(self.explain(&last, None)),
+            Err(CallError { last, .. }) if last.code() == Code::NotFound => Ok(None),
+            Err(CallError { unknown: Some(unknown), .. }) => {
+                Err(explain_unknown(&unknown, "repeat the command to continue the removal"))
+            }
+        }
+    }
+
+    async fn call<T: Clone, R>(
+        &mut self,
+        message: &T,
+        method: Method<T, R>,
+    ) -> Result<R, CallError> {
+        let deadline = Instant::now() + Duration::from_secs(self.arguments.timeout_s.into());
+        let mut unknown: Option<Status> = None;
+        let mut warned = None;
+        loop {
+            let limit = (deadline - Instant::now()).clamp(ATTEMPT_MIN, ATTEMPT_MAX);
+            let mut request = self.access.request(message.clone());
+            request.set_timeout(limit);
+            let mut client = Client::new(self.access.channel.clone());
+            let answer = timeout(limit + ATTEMPT_MIN, method(&mut client, request)).await;
+            let last = match answer {
+                Ok(Ok(response)) => {
+                    self.has_answered = true;
+                    return Ok(response.into_inner());
+                }
+                Ok(Err(status)) => status,
+                Err(_) => Status::deadline_exceeded("the node does not answer"),
+            };
+            self.has_answered |= reason_of(&last).is_some();
+            if is_unknown(&last) && !unknown.as_ref().is_some_and(is_committed) {
+                unknown = Some(last.clone());
+            }
+            let may_pass = is_unknown(&last) || last.code() == Code::Unavailable;
+            if !may_pass || !self.has_answered || Instant::now() + RETRY_PAUSE >= deadline {
+                return Err(CallError { last, unknown });
+            }
+            if warned.replace(last.code()) != Some(last.code()) {
+                warn(&format!("{}; trying again", last.message()));
+            }
+            sleep(RETRY_PAUSE).await;
+            self.arguments.api.reconnect(&mut self.access);
+        }
+    }
+
+    /// Prints the error of a call that has changed nothing.
+    fn explain(&self, status: &Status, file: Option<&Path>) -> Exit {
+        let message = status.message();
+        match reason_of(status).as_deref() {
+            Some("INVALID_DOCUMENT") => {
+                for line in message.lines() {
+                    fail(Exit::Usage, &located(file, line), None);
+                }
+                Exit::Usage
+            }
+            Some(reason @ ("UNKNOWN_DEPLOYMENT" | "UNKNOWN_STAGE")) => {
+                let next = "`posthorn apis list API` shows the API's stages and their deployments";
+                fail(Exit::Usage, &format!("{reason}: {message}"), Some(next))
+            }
+            Some(reason @ "PERMISSION_DENIED") => {
+                let next = "use a principal with the permission `API/*/deploy`. Neither `*` nor `admin` includes it";
+                fail(Exit::Failed, &format!("{reason}: {message}"), Some(next))
+            }
+            None if status.code() == Code::Unimplemented && message.contains("no such service") => {
+                let what = "this node's release has no deployments";
+                fail(Exit::Failed, what, Some("upgrade all nodes, or use `api_files`"))
+            }
+            _ if self.has_answered && is_unknown(status) => {
+                let next = "the request had no effect. `posthorn cluster status` shows the cause";
+                fail(Exit::Unavailable, message, Some(next))
+            }
+            _ => match self.arguments.api.tell(status) {
+                Exit::Unknown => Exit::Unavailable,
+                exit => exit,
+            },
+        }
+    }
+}
+
+/// Adds the file and the line to a node's remark about a key.
+pub(super) fn located(file: Option<&Path>, remark: &str) -> String {
+    match file {
+        Some(file) if remark.starts_with("apis.") => locate(file, remark).to_string(),
+        _ => remark.to_owned(),
+    }
+}
+
+fn explain_unknown(status: &Status, next: &str) -> Exit {
+    let known = if is_committed(status) { "NOT_LIVE" } else { "the outcome is unknown" };
+    fail(Exit::Unknown, &format!("{known}: {}", status.message()), Some(next))
+}
+
+/// Whether the attempt may have taken effect. Errors without a reason come from the connection or from a proxy.
+fn is_unknown(status: &Status) -> bool {
+    match status.code() {
+        Code::DeadlineExceeded => true,
+        Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal => {
+            reason_of(status).is_none()
+        }
+        _ => false,
+    }
+}
+
+fn is_committed(status: &Status) -> bool {
+    reason_of(status).is_some_and(|reason| reason == "NOT_LIVE")
+}
+
+fn reason_of(status: &Status) -> Option<String> {
+    status.get_details_error_info().map(|info| info.reason)
+}

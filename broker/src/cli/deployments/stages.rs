@@ -1,0 +1,111 @@
+//! `posthorn apis list`, `get` and `remove`.
+
+use posthorn_base::clock::epoch_ms;
+use posthorn_proto::v1::{DeployedApi, DeployedStage, RemoveStageRequest, StageChange};
+use serde_json::{Value, json};
+
+use super::arguments::{GetArguments, ListArguments, RemoveArguments};
+use super::service::Service;
+use super::{report, report_json};
+use crate::cli::print::{self, Table, plural};
+use crate::cli::{Exit, import};
+
+pub(super) async fn list(arguments: &ListArguments) -> Result<(), Exit> {
+    let mut service = Service::connect(&arguments.call).await?;
+    let apis = match &arguments.api_id {
+        Some(api_id) => vec![service.api(api_id).await?],
+        None => service.list("").await?.apis,
+    };
+    let mut stages = apis.iter().flat_map(|api| api.stages.iter().map(move |stage| (api, stage)));
+    if arguments.json {
+        return stages.try_for_each(|(api, stage)| print::json(&json_of(api, stage)));
+    }
+    let mut table = Table::new(&["STAGE", "DEPLOYMENT", "STATE", "DIGEST", "AGE", "BY", "NOTE"]);
+    for (api, stage) in stages {
+        push_history(&mut table, api, stage);
+    }
+    print::text(&table.render(print::is_coloured()))
+}
+
+pub(super) async fn get(arguments: &GetArguments) -> Result<(), Exit> {
+    let mut service = Service::connect(&arguments.call).await?;
+    let (api, stage) = service.stage(&arguments.stage_path).await?;
+    let document = service.document(&api.api_id, stage.deployment).await?;
+    if arguments.json {
+        return print::json(&document);
+    }
+    match import::yaml(&document) {
+        Ok(yaml) if yaml.split(['\n', '\t']).all(|part| print::plain(part) == part) => {
+            print::text(&yaml)
+        }
+        // JSON is YAML, too, and can escape each character that a terminal would obey.
+        _ => print::text(&print::escape_json(&format!("{document:#}\n"))),
+    }
+}
+
+pub(super) async fn remove(arguments: &RemoveArguments) -> Result<(), Exit> {
+    let path = &arguments.stage_path;
+    let mut service = Service::connect(&arguments.call).await?;
+    let (api, stage) = service.stage(path).await?;
+    let request = RemoveStageRequest {
+        api_id: api.api_id,
+        stage: stage.name,
+        expected_revision: api.revision,
+    };
+    let removed = service.remove(&request).await?;
+    let closed = removed.map(|removed| removed.closed);
+    let is_api_removed = removed.map_or(api.stages.len() == 1, |removed| removed.is_api_removed);
+    if arguments.json {
+        report_json(&json!({
+            "api_id": path.api_id, "stage": path.stage, "closed": closed, "is_api_removed": is_api_removed,
+        }));
+        return Ok(());
+    }
+    let closed = closed.map(|count| format!(", and closed {}", plural(count, "connection")));
+    report(&format!("removed {path}{}", closed.unwrap_or_default()));
+    if is_api_removed {
+        report(&format!("removed the API {}, which had no other stage", path.api_id));
+    }
+    Ok(())
+}
+
+fn push_history(table: &mut Table, api: &DeployedApi, stage: &DeployedStage) {
+    for (index, change) in stage.history.iter().enumerate() {
+        let stored = api.deployments.iter().find(|stored| stored.number == change.deployment);
+        let digest = if index == 0 { Some(&stage.digest) } else { stored.map(|one| &one.digest) };
+        let age_ms = epoch_ms().saturating_sub(change.at_ms.unsigned_abs());
+        table.push(vec![
+            format!("{}/{}", api.api_id, stage.name).into(),
+            change.deployment.to_string().into(),
+            (index == 0).then(|| state_of(api, stage)).into(),
+            digest.into(),
+            print::duration(age_ms).into(),
+            change.author.clone().into(),
+            (!change.note.is_empty()).then_some(&change.note).into(),
+        ]);
+    }
+}
+
+fn json_of(api: &DeployedApi, stage: &DeployedStage) -> Value {
+    let change = |StageChange { deployment, author, at_ms, note }: &StageChange| json!({ "deployment": deployment, "author": author, "at_ms": at_ms, "note": note });
+    json!({
+        "api_id": api.api_id,
+        "stage": stage.name,
+        "deployment": stage.deployment,
+        "previous_deployment": (stage.previous_deployment != 0).then_some(stage.previous_deployment),
+        "digest": stage.digest,
+        "revision": api.revision,
+        "state": state_of(api, stage),
+        "history": stage.history.iter().map(change).collect::<Value>(),
+    })
+}
+
+fn state_of(api: &DeployedApi, stage: &DeployedStage) -> &'static str {
+    if stage.is_closing {
+        "closing"
+    } else if api.is_hidden_by_file {
+        "hidden"
+    } else {
+        "current"
+    }
+}
