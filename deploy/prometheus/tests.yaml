@@ -829,3 +829,22 @@ tests:
         exp_samples:
           - { labels: '{alertname="PosthornCellUnreachable",severity="page",cell="1"}', value: 1 }
           - { labels: '{alertname="PosthornCellUnreachable",severity="page",cell="4"}', value: 1 }
+
+  - name: each lasting problem of deployments, but neither a short one nor a hidden API
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_deployment_problems{job="posthorn",installation="a",instance="0",kind="unserved"}', values: '1x80' }
+      - { series: 'posthorn_deployment_problems{job="posthorn",installation="b",instance="0",kind="missing"}', values: '1x80' }
+      - { series: 'posthorn_deployment_problems{job="posthorn",installation="c",instance="0",kind="secret"}', values: '1x80' }
+      - { series: 'posthorn_deployment_problems{job="posthorn",installation="d",instance="0",kind="export"}', values: '1x80' }
+      - { series: 'posthorn_deployment_problems{job="posthorn",installation="e",instance="0",kind="hidden"}', values: '1x80' }
+      - { series: 'posthorn_deployment_problems{job="posthorn",installation="e",instance="0",kind="unserved"}', values: '0x76 1x4' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PosthornDeploymentUnserved",severity="page",installation="a"}', value: 1 }
+          - { labels: '{alertname="PosthornDeploymentMissing",severity="ticket",installation="b"}', value: 1 }
+          - { labels: '{alertname="PosthornDeploymentSecretInvalid",severity="ticket",installation="c"}', value: 1 }
+          - { labels: '{alertname="PosthornDeploymentExportFails",severity="ticket",installation="d"}', value: 1 }

@@ -383,3 +383,20 @@ async fn the_stateful_set_can_wait_for_a_load_balancer_and_has_complete_claims()
     assert_eq!(spec["volumeClaimTemplates"][0]["apiVersion"], "v1");
     assert_eq!(spec["volumeClaimTemplates"][0]["kind"], "PersistentVolumeClaim");
 }
+
+#[tokio::test]
+async fn a_grant_has_its_secret_and_changes_no_pod() {
+    let grant = "config.deployed_apis.shop.secrets_folder=/etc/posthorn-grants/shop";
+    let before = Release::with("grantSecrets={shop}").await;
+    let after = Release::with(&format!("grantSecrets={{shop}},{grant}")).await;
+    assert_eq!(after.pods(), before.pods());
+    let folder = &after.config()["deployed_apis"]["shop"]["secrets_folder"];
+    for pod in after.pods() {
+        let mounts = pod["spec"]["containers"][0]["volumeMounts"].as_array().unwrap();
+        let mount = mounts.iter().find(|mount| mount["mountPath"] == *folder).unwrap();
+        let volumes = pod["spec"]["volumes"].as_array().unwrap();
+        let volume = volumes.iter().find(|volume| volume["name"] == mount["name"]).unwrap();
+        assert_eq!(volume["secret"]["secretName"], "shop");
+        assert_eq!(volume["secret"]["optional"], true);
+    }
+}

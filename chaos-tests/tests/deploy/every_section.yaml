@@ -25,3 +25,4 @@ domain_names: { chat.example.com: { api_mappings: [{ api_id: chat, stage: prod }
 api_files: [more.yaml]
 default_api: chat
 cell: { id: 1 }
+deployed_apis: { shop: {} }

@@ -43,6 +43,8 @@ async fn the_values_of_init_pass_the_validation_job_and_contain_no_secret() {
     let pinned = format!("localhost:5000/posthorn@sha256:{}", "1".repeat(64));
     for (image, more, namespaces) in [
         ("localhost:5000/posthorn:1.10", "--name null", 1),
+        ("posthorn:1", "--grant chat --grant-backend http://*.chat.svc:8080", 1),
+        ("posthorn:1", "--grant preview-* --grant-function preview-*", 1),
         (pinned.as_str(), "--nodes 7 --namespace ours", 0),
     ] {
         let folder = TempDir::new().unwrap();

@@ -59,6 +59,15 @@ config:
   #     token_sha256: [SHA256_OF_PROMETHEUS_TOKEN]
   # Clients connect to /API/STAGE, or to the hub /client/hubs/API.STAGE. Backends post to /API/STAGE/@connections/ID.
   apis: {}
+  # Grants for `posthorn deploy`. The team's principal needs the permission shop/*/deploy. See docs/deployments.md.
+  # deployed_apis:
+  #   shop:
+  #     backends: ["http://*.shop.svc.cluster.local:8080"]
+  #     secrets_folder: /etc/posthorn-grants/shop-secrets
+
+# Secrets for the `secrets_folder` of grants. Each appears in /etc/posthorn-grants/NAME. A change of this list restarts the
+# nodes. The Secrets need not exist, so list spare names for later teams.
+grantSecrets: []
 
 # Existing ConfigMaps with further APIs, such as one for each team. Nodes load their keys that end in .yaml or .yml as
 # `api_files`, and reload them. A change of this list restarts the nodes.

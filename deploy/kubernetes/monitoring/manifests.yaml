@@ -495,6 +495,46 @@ spec:
         for: 5m
         labels:
           severity: ticket
+      - alert: PosthornDeploymentUnserved
+        annotations:
+          description: The stage answers 503 there.
+          runbook: docs/runbook.md#posthorndeploymentunserved
+          summary: A node of {{ or $labels.installation $labels.job }} cannot serve a
+            deployed stage
+        expr: max by (job, installation) (posthorn_deployment_problems{kind="unserved"})
+          > 0
+        for: 2m
+        labels:
+          severity: page
+      - alert: PosthornDeploymentMissing
+        annotations:
+          description: Its clients get 503 until it is deployed or restored.
+          runbook: docs/runbook.md#posthorndeploymentmissing
+          summary: A granted API of {{ or $labels.installation $labels.job }} has no deployment
+        expr: max by (job, installation) (posthorn_deployment_problems{kind="missing"})
+          > 0
+        for: 15m
+        labels:
+          severity: ticket
+      - alert: PosthornDeploymentSecretInvalid
+        annotations:
+          description: The node uses the last valid content, but cannot serve the stage
+            after a restart.
+          runbook: docs/runbook.md#posthorndeploymentsecretinvalid
+          summary: A secret of a deployed API is invalid at {{ $labels.instance }}
+        expr: posthorn_deployment_problems{kind="secret"} > 0
+        for: 5m
+        labels:
+          severity: ticket
+      - alert: PosthornDeploymentExportFails
+        annotations:
+          description: Its copy for a recovery is out of date.
+          runbook: docs/runbook.md#posthorndeploymentexportfails
+          summary: '{{ $labels.instance }} cannot save its export of the deployments'
+        expr: posthorn_deployment_problems{kind="export"} > 0
+        for: 5m
+        labels:
+          severity: ticket
       - alert: PosthornCertificateRefused
         annotations:
           description: The node uses the previous one until it expires.

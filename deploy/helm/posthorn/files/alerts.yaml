@@ -350,6 +350,38 @@ groups:
           summary: 'The nodes of {{ or $labels.installation $labels.job }} serve different definitions{{ with $labels.api }} of {{ . }}{{ end }}'
           description: 'Clients and backends get different results at different nodes.'
           runbook: docs/runbook.md#posthorndefinitionsdiffer
+      - alert: PosthornDeploymentUnserved
+        expr: max by (job, installation) (posthorn_deployment_problems{kind="unserved"}) > 0
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: 'A node of {{ or $labels.installation $labels.job }} cannot serve a deployed stage'
+          description: 'The stage answers 503 there.'
+          runbook: docs/runbook.md#posthorndeploymentunserved
+      - alert: PosthornDeploymentMissing
+        expr: max by (job, installation) (posthorn_deployment_problems{kind="missing"}) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: 'A granted API of {{ or $labels.installation $labels.job }} has no deployment'
+          description: 'Its clients get 503 until it is deployed or restored.'
+          runbook: docs/runbook.md#posthorndeploymentmissing
+      - alert: PosthornDeploymentSecretInvalid
+        expr: posthorn_deployment_problems{kind="secret"} > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: 'A secret of a deployed API is invalid at {{ $labels.instance }}'
+          description: 'The node uses the last valid content, but cannot serve the stage after a restart.'
+          runbook: docs/runbook.md#posthorndeploymentsecretinvalid
+      - alert: PosthornDeploymentExportFails
+        expr: posthorn_deployment_problems{kind="export"} > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} cannot save its export of the deployments'
+          description: 'Its copy for a recovery is out of date.'
+          runbook: docs/runbook.md#posthorndeploymentexportfails
       - alert: PosthornCertificateRefused
         expr: posthorn_certificate_invalid > 0
         for: 2m

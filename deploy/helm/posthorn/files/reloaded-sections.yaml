@@ -6,6 +6,7 @@ sections:
   - apis
   - aws
   - default_api
+  - deployed_apis
   - domain_names
   - principals
   - usage_plans

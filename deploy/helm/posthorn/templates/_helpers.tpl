@@ -241,6 +241,13 @@ file names.
     optional: true
     {{- end }}
 {{- end }}
+{{- range $index, $name := .Values.grantSecrets }}
+- name: posthorn-grant-{{ $index }}
+  secret:
+    secretName: {{ $name | quote }}
+    optional: true
+    defaultMode: 288
+{{- end }}
 {{- with (.Values.test).secretName }}
 - name: posthorn-test
   secret:
@@ -262,6 +269,11 @@ file names.
 {{- range $index, $name := include "posthorn.apiConfigMaps" . | fromJsonArray }}
 - name: posthorn-apis-{{ $index }}
   mountPath: /etc/posthorn-apis/{{ $name }}
+  readOnly: true
+{{- end }}
+{{- range $index, $name := .Values.grantSecrets }}
+- name: posthorn-grant-{{ $index }}
+  mountPath: /etc/posthorn-grants/{{ $name }}
   readOnly: true
 {{- end }}
 {{- if (.Values.test).secretName }}
@@ -301,6 +313,12 @@ file names.
 {{- end }}
 {{- if and (.Values.serviceAccount).existingName (.Values.serviceAccount).annotations }}
 {{- fail "serviceAccount.annotations: the chart does not change the account of serviceAccount.existingName: annotate it yourself" }}
+{{- end }}
+{{- range $apis, $grant := .Values.config.deployed_apis }}
+{{- $folder := ($grant).secrets_folder | default "" | toString | clean }}
+{{- if and (eq (dir $folder) "/etc/posthorn-grants") (not (has (base $folder) $.Values.grantSecrets)) }}
+{{- fail (printf "config.deployed_apis.%s.secrets_folder: add %s to grantSecrets" $apis (base $folder)) }}
+{{- end }}
 {{- end }}
 {{- if not .Values.config.principals }}
 {{- fail "config.principals: no one can call the API: add a principal, as shown in values.yaml" }}
