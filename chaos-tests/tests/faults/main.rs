@@ -9,6 +9,7 @@ mod cell_links;
 mod cells;
 mod cells_apart;
 mod crowd;
+mod deployments;
 mod detours;
 mod full_disks;
 mod full_links;

@@ -1,5 +1,7 @@
 //! Data directories that earlier releases wrote open whole. The suite `releases` records the archives in `data`.
 
+mod documents;
+
 use posthorn_chaos::releases;
 use posthorn_chaos::upgrade::stored;
 

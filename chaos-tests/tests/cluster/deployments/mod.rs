@@ -4,6 +4,7 @@ mod bundle;
 mod digests;
 mod guards;
 mod secrets;
+mod service;
 
 use std::os::unix::fs::symlink;
 

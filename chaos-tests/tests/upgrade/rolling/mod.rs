@@ -1,6 +1,7 @@
 //! Nodes go from the last release to this one and back, under load.
 
 mod arrivals;
+mod deployments;
 
 mod mixed_cells;
 
