@@ -10,7 +10,7 @@ use posthorn_cluster::assignments::{Assignment, AssignmentChange, Assignments, S
 use posthorn_cluster::directory::{
     Applied, Command, Context, Entry, Header, Run, TopicChange, Update,
 };
-use posthorn_cluster::gaps::marks::{GapMark, GapMarkChange, GapMarks};
+use posthorn_cluster::gaps::{GapMark, GapMarkChange, GapMarks};
 use posthorn_proto::cluster::v1 as proto;
 use posthorn_types::ids::CellId;
 use posthorn_types::ids::{ConnectionId, DiskId, NodeId, NodeRun};

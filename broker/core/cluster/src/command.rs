@@ -8,7 +8,7 @@ use posthorn_types::message::topic::TopicId;
 use crate::assignments::AssignmentChange;
 use crate::bans::{Ban, BanKey};
 use crate::deployments;
-use crate::gaps::marks::GapMarkChange;
+use crate::gaps::GapMarkChange;
 use crate::shard::Context;
 
 /// A run has its first connection of a topic, or has none any more.

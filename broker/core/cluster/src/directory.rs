@@ -40,7 +40,7 @@ use super::shard::Shard;
 use crate::bans::{Ban, BanKey, Bans, Full};
 pub use crate::command::{Applied, BanChange, Command, TopicChange, Update};
 use crate::deployments::Deployments;
-use crate::gaps::marks::{GapMark, GapMarks};
+use crate::gaps::{GapMark, GapMarks};
 
 pub use super::shard::{Context, Entry, StoredEntry};
 use super::topic_set::TopicSet;

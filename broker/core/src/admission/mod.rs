@@ -10,6 +10,7 @@
 
 mod fair_queue;
 mod link_share;
+pub mod stream_parts;
 #[cfg(test)]
 mod tests;
 mod window;

@@ -6,7 +6,6 @@ pub mod online;
 pub mod presence;
 pub mod publishers;
 pub mod recent_traffic;
-pub(crate) mod stream_parts;
 pub mod trace;
 pub mod wire;
 

@@ -31,9 +31,9 @@ use tokio::sync::{Notify, oneshot};
 use crate::delivery::ConnectionHandle;
 use crate::delivery::Delivery;
 use crate::delivery::recent_traffic::GroupTraffic;
-use crate::delivery::stream_parts::{Lane, StreamPart, WaitingEnds};
 use crate::delivery::trace;
 use crate::services::{CurrentStages, Services};
+use posthorn_core::admission::stream_parts::{Lane, StreamPart, WaitingEnds};
 
 /// How often to look for room.
 const ROOM_INTERVAL: Duration = Duration::from_millis(5);

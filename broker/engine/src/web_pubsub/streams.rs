@@ -16,8 +16,8 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::backends::in_flight::InFlight;
 use crate::delivery::ConnectionHandle;
 use crate::delivery::publishers::{GroupMessage, Publishers};
-use crate::delivery::stream_parts::StreamPart;
 use crate::web_pubsub::client::hub_of;
+use posthorn_core::admission::stream_parts::StreamPart;
 
 #[derive(Clone)]
 pub(super) struct GroupStreams {

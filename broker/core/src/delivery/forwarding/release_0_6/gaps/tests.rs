@@ -3,9 +3,9 @@
 use posthorn_types::ids::{DiskId, NodeId};
 
 use super::*;
-use crate::directory::{Command, Directory};
-use crate::placement::mix;
-use crate::update_batcher::{Change, ChangeNumber, UpdateBatcher};
+use posthorn_cluster::directory::{Command, Directory};
+use posthorn_cluster::placement::mix;
+use posthorn_cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
 
 const STAGES: [&str; 2] = ["blue", "green"];
 const RUN: NodeRun = NodeRun { node: NodeId(0), incarnation: 1 };

@@ -4,6 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use posthorn_types::ids::{CellId, NodeRun};
+use posthorn_types::message::topic::Audience;
+
+/// Histories of one stage.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Missed {
+    Topics(BTreeSet<Audience>),
+    All,
+}
 
 /// Cloning is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,5 +49,11 @@ impl GapMarks {
         } else if !is_set && (is_own || !is_current(&mark.run)) {
             Arc::make_mut(&mut self.0).remove(mark);
         }
+    }
+}
+
+impl Missed {
+    pub fn none() -> Missed {
+        Missed::Topics(BTreeSet::new())
     }
 }

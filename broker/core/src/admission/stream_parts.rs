@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use posthorn_core::delivery::host::{BoxThen, Then};
+use crate::delivery::host::{BoxThen, Then};
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::topic::TopicId;
@@ -37,10 +37,10 @@ pub struct StreamProgress {
 
 /// The ends that wait, and the messages behind them. A client's limit for messages in flight bounds these.
 #[derive(Default)]
-pub(super) struct WaitingEnds(Mutex<BTreeMap<Lane, VecDeque<Waiting>>>);
+pub struct WaitingEnds(Mutex<BTreeMap<Lane, VecDeque<Waiting>>>);
 
 /// A sender and its group.
-pub(super) type Lane = (ConnectionId, TopicId);
+pub type Lane = (ConnectionId, TopicId);
 
 struct Waiting {
     part: Option<StreamPart>,
@@ -50,7 +50,7 @@ struct Waiting {
 
 impl WaitingEnds {
     /// False if the message must wait.
-    pub(super) fn pass(&self, lane: Lane, part: Option<StreamPart>, send: impl Then<()>) -> bool {
+    pub fn pass(&self, lane: Lane, part: Option<StreamPart>, send: impl Then<()>) -> bool {
         let mut lanes = self.0.lock();
         if lanes.contains_key(&lane) || part.as_ref().is_some_and(StreamPart::awaits_pieces) {
             lanes.entry(lane).or_default().push_back(Waiting { part, send: Some(Box::new(send)) });
@@ -62,7 +62,7 @@ impl WaitingEnds {
     }
 
     /// Call this after [`StreamPart::on_result`].
-    pub(super) fn release(&self, lane: Lane) {
+    pub fn release(&self, lane: Lane) {
         let mut lanes = self.0.lock();
         while let Some(first) = lanes.get_mut(&lane).and_then(VecDeque::front_mut)
             && !first.part.as_ref().is_some_and(StreamPart::awaits_pieces)
@@ -88,14 +88,14 @@ impl StreamProgress {
 
 impl StreamPart {
     /// The admission has passed it.
-    pub(super) fn on_admitted(&self) {
+    pub fn on_admitted(&self) {
         if let StreamPart::Piece(progress) = self {
             progress.has_begun.store(true, Ordering::Relaxed);
         }
     }
 
     /// Returns the end that replaces this one.
-    pub(super) fn on_sent(&self) -> Option<Arc<str>> {
+    pub fn on_sent(&self) -> Option<Arc<str>> {
         match self {
             StreamPart::Piece(progress) => {
                 progress.unanswered.fetch_add(1, Ordering::Relaxed);
@@ -112,7 +112,7 @@ impl StreamPart {
         }
     }
 
-    pub(super) fn on_result(&self, total: &Result<Reached, DeliverError>) {
+    pub fn on_result(&self, total: &Result<Reached, DeliverError>) {
         let StreamPart::Piece(progress) = self else { return };
         // The readers of a history get the piece later, or a reset.
         let is_whole = total.as_ref().is_ok_and(|total| {
@@ -122,12 +122,12 @@ impl StreamPart {
         progress.unanswered.fetch_sub(1, Ordering::Release);
     }
 
-    pub(super) fn cut_short(&self) {
+    pub fn cut_short(&self) {
         let (StreamPart::Piece(progress) | StreamPart::End { progress, .. }) = self;
         progress.is_cut_short.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn is_owed(&self) -> bool {
+    pub fn is_owed(&self) -> bool {
         matches!(self, StreamPart::End { progress, .. } if progress.has_begun.load(Ordering::Relaxed))
     }
 

@@ -1,7 +1,7 @@
 //! Remembers the histories of one API that may lack messages in another cell, until that cell has confirmed their report.
 //! Only cells with nodes of release 0.6 need this.
 //!
-//! The names are only in memory. So the run first sets a [mark](marks) in the directory. If it ends, another run *inherits* the
+//! The names are only in memory. So the run first sets a [mark](GapMark) in the directory. If it ends, another run *inherits* the
 //! mark, and reports all histories of the stage.
 //!
 //! Invariants:
@@ -11,7 +11,6 @@
 //!
 //! Checked by `each_accepted_publish_is_followed_by_a_reset_and_no_mark_stays`.
 
-pub mod marks;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +22,7 @@ use std::time::{Duration, Instant};
 use posthorn_types::ids::{CellId, NodeRun};
 use posthorn_types::message::topic::Audience;
 
-use crate::gaps::marks::{GapMark, GapMarkChange};
+use posthorn_cluster::gaps::{GapMark, GapMarkChange, Missed};
 
 /// With more, all histories of the stage count as missed.
 const REMEMBERED_MAX: Size = Size { topics: 64 * 1024, bytes: 8 * 1024 * 1024 };
@@ -32,7 +31,7 @@ const REPORT_MAX: Size = Size { topics: 4096, bytes: 1024 * 1024 };
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub struct Gaps {
+pub(super) struct Gaps {
     cell: CellId,
     api: Arc<str>,
     is_replicated: bool,
@@ -41,17 +40,10 @@ pub struct Gaps {
     changes: VecDeque<(NodeRun, GapMarkChange)>,
 }
 
-/// Histories of one stage.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Missed {
-    Topics(BTreeSet<Audience>),
-    All,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
-    pub stage: Arc<str>,
-    pub missed: Missed,
+pub(super) struct Report {
+    pub(super) stage: Arc<str>,
+    pub(super) missed: Missed,
 }
 
 #[derive(Debug)]
@@ -71,30 +63,30 @@ struct Size {
 }
 
 impl Gaps {
-    pub fn new(cell: CellId, api: Arc<str>, is_replicated: bool) -> Gaps {
+    pub(super) fn new(cell: CellId, api: Arc<str>, is_replicated: bool) -> Gaps {
         Gaps { cell, api, is_replicated, stages: BTreeMap::new(), changes: VecDeque::new() }
     }
 
     /// `run` is this node's current one.
-    pub fn on_missed(&mut self, run: NodeRun, stage: &Arc<str>, audience: &Audience) {
+    pub(super) fn on_missed(&mut self, run: NodeRun, stage: &Arc<str>, audience: &Audience) {
         self.mark(run, stage).add(Missed::Topics([audience.clone()].into()));
     }
 
     /// Takes over the mark of a run that has ended.
-    pub fn inherit(&mut self, run: NodeRun, mark: GapMark) {
+    pub(super) fn inherit(&mut self, run: NodeRun, mark: GapMark) {
         self.mark(run, &mark.stage).add(Missed::All);
         self.changes.push_back((run, GapMarkChange { mark, is_set: false }));
     }
 
     /// The reports to send now. Pass each to [`Gaps::on_confirmed`] or [`Gaps::on_failed`].
-    pub fn take_reports(&mut self, now: Instant) -> Vec<Report> {
+    pub(super) fn take_reports(&mut self, now: Instant) -> Vec<Report> {
         let reports = self.stages.iter_mut().filter_map(|(stage, gaps)| {
             Some(Report { stage: stage.clone(), missed: gaps.take(now)? })
         });
         reports.collect()
     }
 
-    pub fn on_confirmed(&mut self, Report { stage, .. }: Report) {
+    pub(super) fn on_confirmed(&mut self, Report { stage, .. }: Report) {
         let Some(gaps) = self.stages.get_mut(&stage) else { return };
         debug_assert!(gaps.is_reporting, "a report ends twice");
         gaps.is_reporting = false;
@@ -106,7 +98,7 @@ impl Gaps {
         }
     }
 
-    pub fn on_failed(&mut self, now: Instant, Report { stage, missed }: Report) {
+    pub(super) fn on_failed(&mut self, now: Instant, Report { stage, missed }: Report) {
         let Some(gaps) = self.stages.get_mut(&stage) else { return };
         debug_assert!(gaps.is_reporting, "a report ends twice");
         gaps.is_reporting = false;
@@ -115,11 +107,11 @@ impl Gaps {
     }
 
     /// They must be committed in this order.
-    pub fn poll_change(&mut self) -> Option<(NodeRun, GapMarkChange)> {
+    pub(super) fn poll_change(&mut self) -> Option<(NodeRun, GapMarkChange)> {
         self.changes.pop_front()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.stages.is_empty()
     }
 
@@ -142,12 +134,6 @@ impl Gaps {
             is_replicated: self.is_replicated,
         };
         self.changes.push_back((run, GapMarkChange { mark, is_set }));
-    }
-}
-
-impl Missed {
-    fn none() -> Missed {
-        Missed::Topics(BTreeSet::new())
     }
 }
 

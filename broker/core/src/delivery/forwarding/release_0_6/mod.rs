@@ -1,7 +1,9 @@
 //! Stands in for the replication of histories while this cell or another has nodes of release 0.6.
 //!
-//! Such a cell must be *told* which histories lack messages, and then empties them. So a failed publish is repeated first. The
-//! other parts of this are `posthorn_cluster::gaps`, which remembers the histories, and `history/renewals`, which receives reports.
+//! Such a cell must be *told* which histories lack messages, and then empties them. So a failed publish is repeated first.
+//! Only the stored marks (`posthorn_cluster::gaps`) and the walk through a stage (`history/renewals`) are outside this module.
+
+mod gaps;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,14 +11,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use posthorn_cluster::directory::{Directory, VERSION_5};
-use posthorn_cluster::gaps::marks::GapMark;
-use posthorn_cluster::gaps::{Gaps, Report};
+use posthorn_cluster::gaps::GapMark;
 use posthorn_cluster::update_batcher::{Change, ChangeNumber};
 use posthorn_types::ids::{CellId, NodeRun};
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::topic::{Audience, Topic};
 use posthorn_types::sync::Mutex;
 
+use self::gaps::{Gaps, Report};
 use crate::delivery::cells::links::{CellCall, CellRequest, StageCall};
 use crate::delivery::cells::total::{ENDED, Missing, Need, Part, is_lasting};
 use crate::delivery::cells::{Cells, Protocol};
