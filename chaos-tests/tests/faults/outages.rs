@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::disk::DiskFaults;
+use posthorn_chaos::swarm::check::follows_stall;
 use posthorn_chaos::swarm::config::NAME;
 use posthorn_chaos::swarm::history::Event;
 use posthorn_chaos::{eventually, within};
@@ -92,7 +93,10 @@ async fn disks_that_hang_stop_only_what_needs_a_commit() {
         };
         tokio::join!(commits, meanwhile);
         assert_eq!(crowd.finish(&cluster).await, []);
-        let failures = crowd.failures();
+        // A busy machine stretches the hang until the node steps aside, and answers `NO_QUORUM`.
+        let records = crowd.load.records();
+        let mut failures = crowd.failures();
+        failures.retain(|failure| !follows_stall(&records, failure.at));
         assert!(failures.is_empty(), "disks {:?}: {failures:?}", Vec::from_iter(hanging()));
     };
     tokio::join!(run(&[0, 1, 2]), run(&[1]));

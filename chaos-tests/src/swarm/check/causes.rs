@@ -12,7 +12,7 @@ const LONG_SILENCE: Time = 3 * SECOND;
 /// Nodes give up the copies at a peer that has been silent for half a second.
 const SUSPECTED_AFTER: Time = SECOND * 2 / 5;
 /// The time in which nodes replace the copies that a stall of the machine has cost.
-const AFTER_STALL: Time = 8 * SECOND;
+pub(super) const AFTER_STALL: Time = 8 * SECOND;
 
 pub(super) struct Causes<'a> {
     plan: &'a Plan,

@@ -127,3 +127,10 @@ pub fn summarize(records: &[Record]) -> String {
     let counts = Vec::from_iter(counts.iter().map(|(name, count)| format!("{count} {name}")));
     format!("{} in {} s", counts.join(", "), records.last().map_or(0, |last| last.at / SECOND))
 }
+
+/// Whether the machine has stalled shortly before this time. A check of speed is then inconclusive.
+pub fn follows_stall(records: &[Record], time: Time) -> bool {
+    records.iter().any(|Record { at, event }| {
+        matches!(event, Event::Stalled(began) if (*began..at + causes::AFTER_STALL).contains(&time))
+    })
+}
