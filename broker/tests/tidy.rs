@@ -25,7 +25,8 @@ const LINES_MAX: usize = 600;
 
 #[test]
 fn the_modules_of_the_engine_use_only_those_before_them() {
-    let order = "services sessions delivery cells bans backends web_pubsub gateway operator";
+    let order =
+        "services sessions delivery cells bans backends web_pubsub gateway deployments operator";
     assert_order("engine/src", order);
 }
 

@@ -1,5 +1,5 @@
-//! What a definition may read and call. Validation gets every path from here, and checks every
-//! address and function here, after stage variables are filled in.
+//! Limits what a definition may read and call. Validation gets every path from here, and checks
+//! every address and function here, after stage variables are filled in.
 
 use std::path::{Path, PathBuf};
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::Api;
 use crate::error::Fault;
 use crate::findings::Scope;
+use crate::grants::Grants;
 
 /// The histories at this node. Stages say which groups and users have one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -21,9 +22,13 @@ pub struct HistorySettings {
 
 impl HistorySettings {
     /// Only a warning, because the same definitions may serve nodes of several sizes.
-    pub(super) fn warn_of_shares(&self, apis: &[Arc<Api>], findings: &Scope<'_>) {
-        let shares =
-            apis.iter().filter_map(|api| api.history_bytes_max).fold(0, u64::saturating_add);
+    pub(super) fn warn_of_shares(&self, apis: &[Arc<Api>], grants: &Grants, findings: &Scope<'_>) {
+        let granted = grants.all().filter_map(|grant| {
+            let apis = grant.prefix().map_or(1, |_| grant.apis_max);
+            Some(grant.history_bytes_max?.saturating_mul(apis.into()))
+        });
+        let of_files = apis.iter().filter_map(|api| api.history_bytes_max);
+        let shares = of_files.chain(granted).fold(0, u64::saturating_add);
         if shares > self.bytes_max / 10 * 9 {
             let rule = format!(
                 "the APIs' `history_bytes_max` add up to {shares}, which is more than 90 % of this, \

@@ -445,7 +445,7 @@ impl Config {
         };
         config.check(&whole);
         config.check_anonymous_grants(&whole);
-        config.history.warn_of_shares(&config.apis, &whole);
+        config.history.warn_of_shares(&config.apis, &config.grants, &whole);
         Some(config)
     }
 }

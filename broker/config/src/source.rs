@@ -21,6 +21,8 @@ const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 const ENVIRONMENT_PREFIX: &str = "POSTHORN_";
 /// Maximum number of errors that are reported for one file.
 const ERRORS_MAX: usize = 100;
+/// Each value with wrong quotes costs a pass through the whole tree. So a caller's text may have only a few.
+const CONVERSIONS_MAX: usize = 100;
 
 /// The files of a configuration that is being read.
 #[derive(Default)]
@@ -115,7 +117,9 @@ pub(super) fn read_tree<T: DeserializeOwned>(
     let locations = LazyCell::new(|| Locations::of(text));
     let written =
         |steps: &[String]| Some(locations.as_ref()?.written(text, &key_of(steps))?.to_owned());
-    let parsed = deserialize(tree, &[], written, |key, rule| report(Fault::new(key, rule)))?;
+    let parsed = deserialize(tree, &[], CONVERSIONS_MAX, written, |key, rule| {
+        report(Fault::new(key, rule))
+    })?;
     Some((parsed.value, parsed.tree))
 }
 
@@ -145,7 +149,7 @@ fn parse_text<T: DeserializeOwned>(
     };
     let origin = if overrides.is_empty() { "" } else { " (with environment variables applied)" };
     let is_empty = tree.is_null();
-    deserialize(tree, &overrides, written, |key, rule| {
+    deserialize(tree, &overrides, usize::MAX, written, |key, rule| {
         let rule = if is_empty { "the file is empty, or has only comments" } else { rule };
         let key = renamed.iter().find(|(_, new)| *new == key).map_or(key, |(old, _)| old);
         report(ConfigError::rule(file, key, format!("{rule}{origin}")));
@@ -248,6 +252,7 @@ fn variable_at<'o>(
 fn deserialize<T: DeserializeOwned>(
     mut tree: Value,
     overrides: &[(&String, String, &String)],
+    conversions_max: usize,
     written: impl Fn(&[String]) -> Option<String>,
     mut report: impl FnMut(&str, &str),
 ) -> Option<Parsed<T>> {
@@ -261,6 +266,7 @@ fn deserialize<T: DeserializeOwned>(
         if let Some(value) = find(&mut tree, &steps)
             && let Some(other) =
                 with_other_quotes(value, &rule, variable_at(overrides, &steps), || written(&steps))
+            && converted.len() < conversions_max
             && converted.insert(steps.clone())
         {
             *value = other;

@@ -114,7 +114,9 @@ pub(super) fn code_of(error: &DeployError) -> (Code, &'static str) {
         DeployError::NoQuorum => (Code::Unavailable, "NO_QUORUM"),
         DeployError::Busy | DeployError::Unchecked(_) => (Code::Unavailable, "BUSY"),
         DeployError::Unknown => (Code::DeadlineExceeded, "OUTCOME_UNKNOWN"),
-        DeployError::NotLive(_) => (Code::DeadlineExceeded, "NOT_LIVE"),
+        DeployError::NotLive(_) | DeployError::Disconnecting => {
+            (Code::DeadlineExceeded, "NOT_LIVE")
+        }
     }
 }
 

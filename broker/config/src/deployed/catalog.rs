@@ -8,11 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::Config;
-use crate::api::short_hub_of;
 use crate::aws::AwsSettings;
 use crate::deployed::compile::{Compiled, compile};
 use crate::deployed::document::Document;
-use crate::deployed::review::lists_hub;
+use crate::deployed::short_hub::Claim;
 use crate::findings::ConfigErrors;
 use crate::grants::Grant;
 use crate::previous::Previous;
@@ -23,7 +22,7 @@ pub struct Catalog {
     /// The stages of each API that no file hides.
     pub apis: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Slot>>,
     pub hidden: BTreeSet<Arc<str>>,
-    /// The APIs that a grant names, and that have neither a deployment nor a file.
+    /// The APIs that a grant or `default_api` names, and that have neither a deployment nor a file.
     pub missing: BTreeSet<Arc<str>>,
 }
 
@@ -46,7 +45,7 @@ pub struct Slot {
     pub compiled: Option<Arc<Compiled>>,
     /// Why the last compilation has failed. It quotes no values.
     error: Option<String>,
-    lists_hub: bool,
+    claim: Claim,
     grant: Option<Arc<Grant>>,
     aws: Arc<AwsSettings>,
     /// The content of each file that it names, if that could be read.
@@ -90,9 +89,11 @@ impl Catalog {
             let stages = new.apis.entry(slot.stored.api.clone()).or_default();
             stages.insert(slot.stored.name.clone(), slot);
         }
-        for grant in config.grants.all().filter(|grant| grant.prefix().is_none()) {
-            if !new.apis.contains_key(&*grant.apis) && !config.has_file_for(&grant.apis) {
-                new.missing.insert(grant.apis.as_str().into());
+        let exact = config.grants.all().filter(|grant| grant.prefix().is_none());
+        let default = config.addresses.default_api().filter(|api| config.grants.of(api).is_some());
+        for api in exact.map(|grant| &*grant.apis).chain(default) {
+            if !new.apis.contains_key(api) && !config.has_file_for(api) {
+                new.missing.insert(api.into());
             }
         }
         new
@@ -108,8 +109,7 @@ impl Catalog {
 
     /// The stage whose hub has the API's ID as its name, even if the node cannot serve it.
     pub fn short_hub(&self, api: &str) -> Option<&str> {
-        let stages = self.apis.get(api)?.iter().map(|(name, slot)| (&**name, slot.lists_hub));
-        short_hub_of(&stages.collect::<Vec<_>>())
+        Claim::owner(self.apis.get(api)?.iter().map(|(name, slot)| (&**name, slot.claim)))
     }
 
     /// Blocks while it reads them.
@@ -131,6 +131,10 @@ impl Catalog {
 }
 
 impl Slot {
+    pub fn rule_bytes(&self) -> usize {
+        self.compiled.as_deref().map_or(0, Compiled::rule_bytes)
+    }
+
     fn compile(stored: StoredStage, config: &Config, old: Option<&Slot>) -> Slot {
         let document = Document::stored(&stored.api, stored.format, &stored.text);
         let name = stored.name.clone();
@@ -139,13 +143,13 @@ impl Slot {
             stored,
             compiled: None,
             error: Some("its document has the format of a later release".to_owned()),
-            lists_hub: false,
+            claim: Claim::default(),
             aws: config.aws.clone(),
             seen: BTreeMap::new(),
             secrets: old.map(|old| old.secrets.clone()).unwrap_or_default(),
         };
         let Some(document) = document else { return slot };
-        slot.lists_hub = lists_hub(&document.api()["stages"][&*name]);
+        slot.claim = Claim::of(document.api(), &name);
         let attempt = |instead| source::noting_files(instead, || compile(&document, &name, config));
         let (result, notes) = attempt(Texts::default());
         let summary = |errors: &ConfigErrors| errors.summary().trim_start_matches(": ").to_owned();

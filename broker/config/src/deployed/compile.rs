@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use posthorn_types::message::topic::Audience;
 use serde_json::Value;
 
 use crate::Config;
@@ -17,6 +18,8 @@ use crate::source;
 
 /// The compiled patterns of all models of a stage share this memory equally.
 const PATTERNS_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The size of a history rule without its names.
+const RULE_BYTES: usize = 48;
 
 pub struct Compiled {
     /// The API with only this stage.
@@ -24,6 +27,21 @@ pub struct Compiled {
     /// The same as it was written, without credentials.
     pub masked: Value,
     pub warnings: Vec<ConfigError>,
+}
+
+impl Compiled {
+    /// An upper bound for the size of its history rules between nodes.
+    pub fn rule_bytes(&self) -> usize {
+        let mut bytes = 0;
+        for (name, stage) in &self.api.stages {
+            for (audience, _) in stage.topics.histories() {
+                if let Audience::Group(pattern) | Audience::User(pattern) = audience {
+                    bytes += RULE_BYTES + self.api.id.len() + name.len() + pattern.len();
+                }
+            }
+        }
+        bytes
+    }
 }
 
 /// Blocks, because it reads secrets.

@@ -1,7 +1,7 @@
 //! The document of a deployment: an API file with one API, as JSON without defaults.
 //!
 //! Later releases must compile a stored document with the same meaning. So a stricter check belongs
-//! in [`Document::parse`], which sees only new ones.
+//! in [`Document::parse`], as a warning: exports are restored through it.
 
 use std::path::Path;
 
@@ -16,8 +16,10 @@ use crate::source::{self, Texts};
 use crate::{definitions, schema, yaml};
 
 const ROUTES_MAX: usize = 300;
-/// The limit for the regular expressions of models and integration responses together.
-const PATTERNS_MAX: usize = 600;
+const MODEL_PATTERNS_MAX: usize = 500;
+/// Each of these may compile to 128 KiB.
+const RESPONSE_PATTERNS_MAX: usize = 100;
+const HISTORY_RULES_MAX: usize = 100;
 /// These begin the paths that the clients' listener has for itself.
 const RESERVED_IDS: [&str; 3] = ["api", "client", "readyz"];
 /// A status is sent in headers, whose size clients limit.
@@ -43,6 +45,7 @@ impl Document {
             let (written, mut tree) = source::read_tree(tree, text, |fault| whole.error(fault))?;
             schema::warn_of_ignored(&written, &whole);
             Blanks { schema: &schema::API_FILE, environment: &[], findings: whole }.check(&tree);
+            check_forms("", &schema::API_FILE, &tree, &whole);
             Some(Document { id: id.to_owned(), api: tree["apis"][id].take() })
         });
         document.iter().for_each(|document| document.check_limits(&whole));
@@ -130,18 +133,26 @@ impl Document {
         if RESERVED_IDS.contains(&&*self.id.to_ascii_lowercase()) {
             findings.error(Fault::new(&key, "this ID is reserved for the nodes' own paths"));
         }
-        if members(&self.api["routes"]).count() > ROUTES_MAX {
-            let rule = format!("a deployment can have at most {ROUTES_MAX} routes");
-            findings.error(Fault::new(format!("{key}.routes"), rule));
-        }
+        let limit = |place: &str, count: usize, max: usize, things: &str| {
+            if count > max {
+                let rule = format!("a deployment can have at most {max} {things}");
+                findings.error(Fault::new(format!("{key}.{place}"), rule));
+            }
+        };
+        limit("routes", members(&self.api["routes"]).count(), ROUTES_MAX, "routes");
+        limit("models", self.patterns(), MODEL_PATTERNS_MAX, "regular expressions here");
         let integrations = members(&self.api["integrations"]);
         let responses = integrations.flat_map(|(_, own)| members(&own["integration_responses"]));
-        let patterns = self.patterns() + responses.filter(|(key, _)| key.starts_with('/')).count();
-        if patterns > PATTERNS_MAX {
-            let rule = format!(
-                "models and integration_responses have {patterns} regular expressions, but the maximum is {PATTERNS_MAX}"
-            );
-            findings.error(Fault::new(key, rule));
+        let patterns = responses.filter(|(key, _)| key.starts_with('/')).count();
+        limit(
+            "integrations",
+            patterns,
+            RESPONSE_PATTERNS_MAX,
+            "regular expressions in integration_responses",
+        );
+        for (name, stage) in members(&self.api["stages"]) {
+            let rules = stage["history"].as_array().map_or(0, Vec::len);
+            limit(&format!("stages.{name}.history"), rules, HISTORY_RULES_MAX, "entries here");
         }
     }
 
@@ -217,6 +228,25 @@ fn tree_of(id: &str, text: &str) -> Result<Value, Fault> {
         ));
     }
     Ok(tree)
+}
+
+/// Serde also reads `{word: null}` as a word, and a list as a section. Masks and reviews do not.
+fn check_forms(key: &str, part: &Value, value: &Value, findings: &Scope<'_>) {
+    let part = schema::resolve(&schema::API_FILE, part);
+    let is_word = part["type"] == "string" || part["oneOf"][0]["const"].is_string();
+    if is_word && value.is_object() {
+        return findings.error(Fault::new(key, "must be a word without a colon"));
+    }
+    if part["properties"].is_object() && value.is_array() {
+        return findings.error(Fault::new(key, "must be a section of keys and values, not a list"));
+    }
+    for (name, member) in members(value) {
+        let inner = part["properties"].get(name).unwrap_or(&part["additionalProperties"]);
+        check_forms(format!("{key}.{name}").trim_start_matches('.'), inner, member, findings);
+    }
+    for (index, item) in value.as_array().into_iter().flatten().enumerate() {
+        check_forms(&format!("{key}[{index}]"), &part["items"], item, findings);
+    }
 }
 
 fn patterns_in(schema: &Value) -> usize {

@@ -5,6 +5,7 @@ mod compile;
 mod document;
 mod export;
 mod review;
+mod short_hub;
 
 pub use crate::deployed::catalog::{Catalog, Problem, ProblemKind, Slot, StoredStage};
 pub use crate::deployed::compile::{Compiled, compile};

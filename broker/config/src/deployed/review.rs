@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::api::short_hub_of;
 use crate::deployed::document::members;
+use crate::deployed::short_hub::{Claim, lists_hub};
 
 const DIFFERENCES_MAX: usize = 500;
 const VALUE_BYTES_MAX: usize = 2048;
@@ -79,7 +79,8 @@ impl Review {
         before: Option<&'v Value>,
         after: Option<&'v Value>,
     ) {
-        if before == after || self.differences.len() > DIFFERENCES_MAX {
+        let is_of_other = matches!(path[..], ["stages", name] if name != stage);
+        if is_of_other || before == after || self.differences.len() > DIFFERENCES_MAX {
             return;
         }
         let is_section = |value: Option<&Value>| value.map_or(path.len() < 2, Value::is_object);
@@ -164,15 +165,8 @@ impl<'a> Stage<'a> {
     }
 }
 
-/// Whether the `clients` of a stage name its hub.
-pub(super) fn lists_hub(stage: &Value) -> bool {
-    let mut kinds = stage["clients"].as_array().into_iter().flatten();
-    kinds.any(|kind| kind == "hub" || kind == "anonymous")
-}
-
 fn short_hub(stages: &BTreeMap<String, Value>) -> Option<&str> {
-    let stages = stages.iter().map(|(name, api)| (&**name, lists_hub(&api["stages"][name])));
-    short_hub_of(&stages.collect::<Vec<_>>())
+    Claim::owner(stages.iter().map(|(name, api)| (&**name, Claim::of(api, name))))
 }
 
 fn excerpt(value: &Value) -> String {

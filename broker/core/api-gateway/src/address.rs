@@ -100,6 +100,10 @@ impl Addresses {
         self.deployed.contains(api)
     }
 
+    pub fn default_api(&self) -> Option<&str> {
+        self.default_api.as_deref()
+    }
+
     pub fn is_default_api(&self, api: &str) -> bool {
         self.default_api.as_deref() == Some(api)
     }

@@ -22,7 +22,6 @@ use posthorn_base::ids::{random, request, x_ray_id};
 use posthorn_config::api::{BinaryMessages, LegacyBehaviour};
 use posthorn_core::delivery::owner_check::OwnerCheck;
 use posthorn_integration::{Answer, CallError, Gate, cloud_event};
-use posthorn_routing::auth::throttles::Limiter;
 use posthorn_routing::stages::request_record::RequestRecord;
 use posthorn_routing::stages::{Route, Stage, Stages};
 use posthorn_runtime::telemetry::{RouteMetrics, SpanKind, TraceSpan};
@@ -60,6 +59,8 @@ pub(super) struct DisconnectCall<'a> {
 #[derive(Clone, Copy)]
 enum Rejected<'a> {
     NoRoute,
+    /// This node cannot serve the deployment of the stage.
+    Unserved,
     Throttled(&'a str),
     Invalid(&'a ValidationError),
 }
@@ -172,7 +173,7 @@ impl Inbound {
             Some((stage, Selected::Route { key, value })) => (stage, key.as_str(), value),
             Some((stage, Selected::Default(value))) => (stage, RouteKey::DEFAULT, value),
             Some((_, Selected::None)) | None => {
-                return refuse_unrouted(stage, stages.account(), &in_flight);
+                return refuse_unrouted(stage, stages, &in_flight);
             }
         };
         show_received(handle, message, Some(key));
@@ -248,6 +249,11 @@ impl Inbound {
         let DisconnectCall { info, origin, cause, hub, failures } = call;
         let Some(stage) = stages.of(info) else {
             let (api_id, stage) = (&info.endpoint.api_id, &info.endpoint.stage);
+            // Otherwise the removal would wait for calls that this node cannot make.
+            if stages.is_closing(api_id, stage) {
+                stages.on_given_up(&[api_id.clone(), stage.clone()], info.connection);
+                return Ok(());
+            }
             let unknown = format!("this node's configuration has no stage `{stage}` of `{api_id}`");
             return Err(CallError::NotCalled(unknown));
         };
@@ -395,13 +401,15 @@ pub(super) fn begin_span() -> TraceSpan {
 }
 
 /// Reports to the client that no route matches its message.
-fn refuse_unrouted(stage: Option<&Arc<Stage>>, account: Option<&Limiter>, in_flight: &InFlight) {
+fn refuse_unrouted(stage: Option<&Arc<Stage>>, stages: &Stages, in_flight: &InFlight) {
     let InFlight { handle, message, .. } = in_flight;
     show_received(handle, message, None);
     let metrics = &handle.attachment.metrics.unrouted;
     metrics.messages_received.increment(1);
-    let cause = Limits::of_unrouted(stage.map(Arc::as_ref), account).take(handle).err();
-    let rejected = cause.as_deref().map_or(Rejected::NoRoute, Rejected::Throttled);
+    let cause = Limits::of_unrouted(stage.map(Arc::as_ref), stages.account()).take(handle).err();
+    let is_unserved = stages.is_unserved(&handle.info.endpoint.api_id, &handle.info.endpoint.stage);
+    let unrouted = if is_unserved { Rejected::Unserved } else { Rejected::NoRoute };
+    let rejected = cause.as_deref().map_or(unrouted, Rejected::Throttled);
     refuse(stage, None, in_flight, metrics, rejected);
 }
 
@@ -418,6 +426,7 @@ fn refuse(
     let request = request(span.context());
     let frame = match rejected {
         Rejected::NoRoute => ErrorFrame::Forbidden(request.id),
+        Rejected::Unserved => ErrorFrame::InternalServerError(request.id),
         Rejected::Throttled(_) => ErrorFrame::TooManyRequests(request.id),
         Rejected::Invalid(_) => {
             ErrorFrame::BadRequestBody(MessageId::from_random(random(), handle.info.connection))
@@ -431,8 +440,14 @@ fn refuse(
     if let Some(stage) = stage {
         let record = RequestRecord::new(stage, &handle.info, request, EventType::Message);
         let record = record.with_route(key).with_span(span);
+        let is_plain = matches!(rejected, Rejected::NoRoute) && in_flight.event.is_none();
+        let selected = is_plain.then(|| stage.routes.key_in(&in_flight.message)).flatten();
+        let selected = selected.map(|key| format!("Forbidden: the route key is `{key:.128}`"));
         let record = match rejected {
-            Rejected::NoRoute => {
+            Rejected::NoRoute if selected.is_some() => {
+                record.with_cause(selected.as_deref().unwrap_or_default())
+            }
+            Rejected::NoRoute | Rejected::Unserved => {
                 record.with_event_name(in_flight.event.as_deref().map(|(name, _)| &**name))
             }
             Rejected::Throttled(cause) => record.with_cause(cause),

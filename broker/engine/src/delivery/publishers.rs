@@ -216,6 +216,16 @@ impl Publishers {
     ) {
         let stages = self.stages.load();
         let stage = stages.named(&request.topic.api, &request.topic.stage);
+        // Without its rules, the request could pass a history or another cell by.
+        if stage.is_none()
+            && request.command.post().is_some()
+            && stages.is_unserved(&request.topic.api, &request.topic.stage)
+        {
+            if let Source::Client { part: Some(part), .. } = &source {
+                part.cut_short();
+            }
+            return respond(Err(DeliverError::BUSY));
+        }
         let spans = reach == Reach::OfStage && stage.is_some_and(|stage| stage.topics.spans_cells);
         let stage = stage.map(|stage| stage.metrics.clone());
         drop(stages);

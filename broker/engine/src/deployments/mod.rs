@@ -81,12 +81,20 @@ impl Deployer {
         api: Arc<str>,
         text: String,
     ) -> Result<(StoredDocument, Vec<String>), DeployError> {
+        let known = self.consensus.replica().read(|all| all.deployments().apis.get(&api).cloned());
         let parse = move || {
             let parsed = Document::parse(&api, &text);
             let (document, warnings) =
                 parsed.map_err(|all| DeployError::Invalid(lines_of(&all.0)))?;
-            let text = document.to_json().into();
-            let digest = digest_of(&document.masked()).into();
+            let digest: Arc<str> = digest_of(&document.masked()).into();
+            // Another order of keys makes no new deployment.
+            let mut stored =
+                known.iter().flat_map(|own| own.deployments.values()).map(|own| &own.document);
+            let equal = stored.find(|own| {
+                own.digest == digest
+                    && Document::stored(&api, own.format, &own.text).as_ref() == Some(&document)
+            });
+            let text = equal.map_or_else(|| document.to_json().into(), |own| own.text.clone());
             Ok((StoredDocument { format: Document::FORMAT, text, digest }, lines_of(&warnings)))
         };
         self.participant.compiler.run(parse).await.ok_or(DeployError::Busy)?
@@ -109,7 +117,12 @@ impl Deployer {
         let topic = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone };
         let mut call = Call { deployer: self, deadline, progress: DeployError::NoQuorum };
         let result = timeout_at(deadline.into(), call.remove(&topic, expected)).await;
-        let closed = result.unwrap_or(Err(call.progress))?;
+        let is_disconnecting = self.consensus.replica().read(|all| {
+            let stored = all.deployments().stage(api, stage);
+            stored.is_some_and(|own| own.closing_since.is_some()) && all.has_connections(api, stage)
+        });
+        let progress = if is_disconnecting { DeployError::Disconnecting } else { call.progress };
+        let closed = result.unwrap_or(Err(progress))?;
         Ok((closed, self.consensus.replica().read(|all| !all.deployments().apis.contains_key(api))))
     }
 

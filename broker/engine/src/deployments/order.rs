@@ -28,7 +28,7 @@ pub struct Deployed {
     pub review: Review,
 }
 
-/// Only the last two may have changed anything.
+/// Only the last three may have changed anything.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeployError {
     /// Each line has a key and a rule.
@@ -54,6 +54,10 @@ pub enum DeployError {
     Unknown,
     #[error("the change is committed, but these nodes have not confirmed it yet: {}", list(.0))]
     NotLive(BTreeSet<NodeId>),
+    #[error(
+        "the stage rejects new clients, but its connections or their $disconnect calls have not ended yet: repeat the call"
+    )]
+    Disconnecting,
 }
 
 impl Order {
@@ -67,7 +71,7 @@ impl Order {
         let id = &*self.api;
         let part = |name: &str, stored: &StoredDocument| {
             let document = Document::stored(id, stored.format, &stored.text)?;
-            Some((name.to_owned(), document.for_stage(name).api().clone()))
+            Some((name.to_owned(), document.api().clone()))
         };
         let current = all.apis.get(id).into_iter().flat_map(|api| api.current());
         let before: BTreeMap<_, _> =
@@ -76,8 +80,8 @@ impl Order {
         after.extend(self.deploy.stages.iter().filter_map(|name| part(name, new)));
         let mut review = Review::of(id, &before, &after);
         // Clients get from the file's stages to the deployed ones once the file is removed.
-        if let Some(file) = config.apis.iter().find(|api| api.id == self.api) {
-            let written = config.definitions.api(id);
+        if let Some(file) = config.apis.iter().find(|api| api.id.eq_ignore_ascii_case(id)) {
+            let written = config.definitions.api(&file.id);
             let before: BTreeMap<_, _> =
                 file.stages.keys().map(|name| (name.to_string(), written.clone())).collect();
             for name in before.keys().filter(|name| !after.contains_key(*name)) {

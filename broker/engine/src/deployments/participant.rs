@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use posthorn_base::count_limit::CountLimit;
 use posthorn_config::Config;
-use posthorn_config::deployed::{Document, compile, lines_of};
+use posthorn_config::deployed::{Catalog, Document, Slot, compile, lines_of};
 use posthorn_consensus::Consensus;
 use posthorn_proto::cluster::v1::{RolloutAnswer, RolloutRequest, StoredDocument};
 use posthorn_types::connection::CloseFrame;
@@ -18,6 +18,8 @@ use crate::gateway::Gateway;
 
 /// The limit for the jobs that wait for the compiler.
 const QUEUED_MAX: u64 = 32;
+/// Nodes send each other the history rules of all stages in one message, of at most twice this size.
+const RULE_BYTES_MAX: usize = 512 * 1024;
 /// After this time, a node that is behind says so, and is asked again.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -41,7 +43,11 @@ impl Participant {
             return self.await_served(&request).await;
         };
         let config = self.serving.config();
-        self.compiler.run(move || try_out(&request, &document, &config)).await.unwrap_or_default()
+        let served = self.gateway.stages().deployed.clone();
+        self.compiler
+            .run(move || try_out(&request, &document, &config, &served))
+            .await
+            .unwrap_or_default()
     }
 
     async fn await_served(&self, request: &RolloutRequest) -> RolloutAnswer {
@@ -89,18 +95,35 @@ impl Compiler {
     }
 }
 
-fn try_out(request: &RolloutRequest, stored: &StoredDocument, config: &Config) -> RolloutAnswer {
+fn try_out(
+    request: &RolloutRequest,
+    stored: &StoredDocument,
+    config: &Config,
+    served: &Catalog,
+) -> RolloutAnswer {
     let is_hidden = config.has_file_for(&request.api);
     let mut answer = RolloutAnswer { is_done: true, is_hidden, ..RolloutAnswer::default() };
     let Some(document) = Document::stored(&request.api, stored.format, &stored.text) else {
         answer.errors.push("document: has the format of a later release".to_owned());
         return answer;
     };
+    let before: usize = served.slots().map(Slot::rule_bytes).sum();
+    let mut rule_bytes = before;
     for stage in &request.stages {
         match compile(&document, stage, config) {
-            Ok(compiled) => answer.warnings.extend(lines_of(&compiled.warnings)),
+            Ok(compiled) => {
+                rule_bytes += compiled.rule_bytes();
+                rule_bytes = rule_bytes
+                    .saturating_sub(served.slot(&request.api, stage).map_or(0, Slot::rule_bytes));
+                answer.warnings.extend(lines_of(&compiled.warnings));
+            }
             Err(errors) => return RolloutAnswer { errors: lines_of(&errors.0), ..answer },
         }
+    }
+    if rule_bytes > RULE_BYTES_MAX.max(before) {
+        let rule =
+            "the cluster has no room for so many entries of `history`: join some with wildcards";
+        answer.errors.push(format!("apis.{}.stages: {rule}", request.api));
     }
     answer
 }

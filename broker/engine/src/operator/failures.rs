@@ -81,6 +81,12 @@ impl Operator {
 ///
 /// It needs only the listed failure, so it also covers nodes of earlier releases.
 pub fn hide_quotes(failure: &mut Failure) {
+    if failure.reason() == FailureReason::NoRoute {
+        // The route key is a part of the client's message.
+        for FailedRequest { error, .. } in &mut failure.requests {
+            error.truncate(error.find(": the route key is ").unwrap_or(error.len()));
+        }
+    }
     let summary = match failure.reason() {
         FailureReason::FunctionError => "the function failed",
         FailureReason::Authorizer => "the authorizer failed",

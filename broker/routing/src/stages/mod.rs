@@ -31,7 +31,8 @@ use posthorn_integration::egress::EgressPolicy;
 use posthorn_integration::key_sets::KeySets;
 use posthorn_integration::{Clients, Integration};
 use posthorn_runtime::telemetry::{
-    Destination, Metrics, RouteMetrics, StageMetrics, ThrottleMetrics, api_history_bytes,
+    Destination, Metrics, RouteMetrics, SeriesOwner, StageMetrics, ThrottleMetrics,
+    api_history_bytes,
 };
 use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
 use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
@@ -120,6 +121,7 @@ pub struct Stage {
     integration_addresses: BTreeMap<Arc<str>, String>,
     failures: Arc<Mutex<FailureLog>>,
     definition: Arc<Api>,
+    _series: SeriesOwner,
     /// Where the last client connected.
     last_endpoint: Mutex<Option<Arc<Endpoint>>>,
 }
@@ -136,6 +138,7 @@ pub struct Route {
     pub limiter: Option<Limiter>,
     /// Whether messages of one client are handled concurrently.
     pub is_concurrent: bool,
+    _series: SeriesOwner,
 }
 
 impl ReloadState {
@@ -208,8 +211,16 @@ impl Stages {
         usage.lock().retain(&plans);
         let clients = &reload_state.clients(&config.aws);
         let (account, plans, principals) = (&account, &plans, &config.principals);
-        let maker =
-            StageBuilder { reload_state, clients, metrics, account, plans, principals, previous };
+        let maker = StageBuilder {
+            reload_state,
+            clients,
+            metrics,
+            account,
+            plans,
+            principals,
+            previous,
+            deployed: &deployed,
+        };
         let of_files = config.apis.iter().map(|api| (api, config.definitions.api(&api.id)));
         let compiled = deployed.slots().filter_map(|slot| slot.compiled.as_deref());
         let mut by_api = BTreeMap::<_, BTreeMap<_, _>>::new();
@@ -311,15 +322,22 @@ impl Stages {
             Some(hub) => self.hub_names.stage(hub).cloned(),
             None => self.addresses.resolve(host, path).map(|(target, _)| target),
         };
-        let slot = target.as_ref().and_then(|own| self.deployed.slot(&own.api, &own.stage));
-        if slot.is_some_and(|slot| slot.compiled.is_none()) {
+        if target.as_ref().is_some_and(|own| self.is_unserved(&own.api, &own.stage)) {
             return Some(
                 "this node cannot serve the deployment: `posthorn cluster status` says why",
             );
         }
-        let named = hub.unwrap_or(path).trim_start_matches('/').split(['/', '.']).next();
+        let address = hub.unwrap_or(path).trim_matches('/');
+        let is_short = hub.is_none() && !address.contains('/');
+        let named =
+            if is_short { self.addresses.default_api() } else { address.split(['/', '.']).next() };
         let api = target.as_ref().map(|target| &*target.api).or(named)?;
         self.deployed.missing.contains(api).then_some("the API has a grant, but no deployment")
+    }
+
+    /// Whether this node cannot compile the deployment of a stage.
+    pub fn is_unserved(&self, api: &str, stage: &str) -> bool {
+        self.deployed.slot(api, stage).is_some_and(|slot| slot.compiled.is_none())
     }
 
     /// Whether a deployed stage is being removed, and so takes no new clients.
@@ -370,6 +388,7 @@ struct StageBuilder<'a> {
     plans: &'a Arc<UsagePlans>,
     principals: &'a Arc<PrincipalSettings>,
     previous: Option<&'a Stages>,
+    deployed: &'a Catalog,
 }
 
 impl StageBuilder<'_> {
@@ -433,6 +452,22 @@ impl StageBuilder<'_> {
         }
     }
 
+    fn integrations(
+        &self,
+        api: &Api,
+        name: &Arc<str>,
+        settings: &StageSettings,
+    ) -> BTreeMap<Arc<str>, Arc<Integration>> {
+        let integrations = settings.integrations.iter().map(|(id, settings)| {
+            let reload_key = [api.id.clone(), name.clone(), id.clone()];
+            let settings = &settings.with_keys(|| self.hub_keys_of(&api.id, name));
+            let make =
+                || Integration::new(id.clone(), settings, self.clients, self.metrics.clone());
+            (id.clone(), self.reload_state.integration(reload_key, settings, make))
+        });
+        integrations.collect()
+    }
+
     fn integration_addresses(api: &Value, stage: &StageSettings) -> BTreeMap<Arc<str>, String> {
         let written = &api["integrations"];
         let addresses = stage.integrations.keys().map(|id| {
@@ -449,18 +484,16 @@ impl StageBuilder<'_> {
         settings: &StageSettings,
     ) -> Arc<Stage> {
         let clients = self.clients;
-        let integrations = settings.integrations.iter().map(|(id, settings)| {
-            let reload_key = [api.id.clone(), name.clone(), id.clone()];
-            let settings = &settings.with_keys(|| self.hub_keys_of(&api.id, name));
-            let make = || Integration::new(id.clone(), settings, clients, self.metrics.clone());
-            (id, self.reload_state.integration(reload_key, settings, make))
-        });
-        let integrations: BTreeMap<_, _> = integrations.collect();
-        let stage_metrics = StageMetrics::new(&api.id, name);
+        let integrations = self.integrations(api, name, settings);
+        let is_deployed = self.deployed.apis.contains_key(&api.id);
+        let series = SeriesOwner::of([&api.id, name, ""], is_deployed);
+        let stage_metrics = series.register(|| StageMetrics::new(&api.id, name));
         let routes = api.routes.iter().filter_map(|(key, route)| {
+            let series = SeriesOwner::of([&api.id, name, key.as_str()], is_deployed);
             let route = Route {
                 integration: integrations.get(&route.integration)?.clone(),
-                metrics: Arc::new(stage_metrics.route(key.as_str())),
+                metrics: Arc::new(series.register(|| stage_metrics.route(key.as_str()))),
+                _series: series,
                 is_two_way: route.is_two_way,
                 request_models: route.request_models.clone(),
                 limiter: self.limiter((&api.id, name), settings, key.as_str()),
@@ -495,7 +528,8 @@ impl StageBuilder<'_> {
             user_limiter: settings
                 .user_throttle
                 .map(|throttle| self.reload_state.throttles.user_limiter(&api.id, name, throttle)),
-            throttled: ThrottleMetrics::new(&api.id, name),
+            throttled: series.register(|| ThrottleMetrics::new(&api.id, name)),
+            _series: series,
             connections: self.reload_state.population(&api.id, name),
             connections_max: settings.connections_max,
             connection_copies: settings.connection_copies,

@@ -1,4 +1,4 @@
-//! What survives a reload.
+//! The parts of a stage that survive a reload.
 
 use posthorn_runtime::telemetry::Registry;
 

@@ -1,6 +1,7 @@
 //! Metrics of deployed APIs.
 //!
-//! The exporter cannot forget a series. So those of removed stages are left out of its text.
+//! A call in progress keeps the series of a removed stage, and those of a whole API have no owner.
+//! So both are left out of the text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

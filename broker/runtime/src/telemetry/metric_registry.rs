@@ -6,10 +6,11 @@
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Unit};
-use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{BuildError, PrometheusHandle};
 use posthorn_base::cgroup::MemoryLimits;
 use posthorn_base::old_names;
 
+use crate::telemetry::series_owner;
 use crate::telemetry::striped_counter::{self, StripedCounter};
 
 /// These are read at each scrape.
@@ -240,6 +241,7 @@ impl Registry {
         labels: Vec<(&'static str, Values)>,
         help: &'static str,
     ) {
+        series_owner::on_described(name, help);
         self.series.push(Series { section: self.section, name, kind, labels, help });
     }
 }
@@ -248,15 +250,7 @@ impl Exporter {
     /// Installs the recorder for this process's metrics. Call this once, before any handle is
     /// created.
     pub fn install() -> Result<Exporter, BuildError> {
-        let seconds = [
-            0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0,
-            2.5, 5.0, 10.0, 30.0,
-        ];
-        let sizes = [1.0, 4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0, 16384.0, 65536.0, 262144.0];
-        let handle = PrometheusBuilder::new()
-            .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &seconds)?
-            .set_buckets(&sizes)?
-            .install_recorder()?;
+        let handle = series_owner::builder()?.install_recorder()?;
         #[cfg(target_os = "linux")]
         metrics_process::Collector::default().describe();
         Ok(Exporter { handle })
@@ -275,7 +269,7 @@ impl Exporter {
     /// Does not measure the process first, which would list each open socket.
     pub fn render_recorded(&self) -> String {
         striped_counter::export_all();
-        old_names::with_metrics(self.handle.render())
+        old_names::with_metrics(series_owner::with_owned(self.handle.render()))
     }
 
     /// Aggregates histogram samples and frees unused counters regularly. Otherwise they would
@@ -285,6 +279,7 @@ impl Exporter {
         loop {
             interval.tick().await;
             self.handle.run_upkeep();
+            series_owner::run_upkeep();
             striped_counter::export_all();
         }
     }

@@ -18,6 +18,7 @@ mod metric_registry;
 mod metrics;
 mod output;
 mod publishes;
+mod series_owner;
 mod span_export;
 mod spans;
 mod storage;
@@ -39,6 +40,7 @@ pub use log::{LogError, LogGuard, check_log, reload_log, start_log};
 pub use log_limit::AUDIT;
 pub use metric_registry::{ByLabel, Exporter, GaugeGuard, Label, Registry, Series, Values};
 pub use metrics::*;
+pub use series_owner::SeriesOwner;
 pub use span_export::{SpanExportError, SpanMetrics, SpanSender};
 pub use spans::{
     Recording, SpanKind, TRACEPARENT, TRACESTATE, TraceSpan, parse_client_traceparent,

@@ -96,6 +96,13 @@ impl<T> RouteTable<T> {
         }
     }
 
+    /// The result of the selection expression, also if no route has it.
+    pub fn key_in(&self, message: &Message) -> Option<String> {
+        let body = RequestBody(str::from_utf8(&message.payload).ok()?);
+        let key = self.expression.evaluate(&body).ok()?;
+        (message.kind == MessageKind::Text && !key.is_empty()).then(|| key.to_string())
+    }
+
     /// Finds the route with this key.
     pub fn with_key(&self, key: &str) -> Selected<'_, T> {
         match self.routes.get_key_value(key) {
