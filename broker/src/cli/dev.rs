@@ -1,6 +1,8 @@
 //! `posthorn dev`: a whole cluster on this machine, with one process per node. With `--cells`, several clusters.
 
 mod cells;
+mod grant;
+mod handler;
 mod links;
 
 use std::fmt::Write as _;
@@ -10,6 +12,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::Uri;
 use posthorn_base::clock::epoch_ms;
 use posthorn_config::api::Api;
 use posthorn_config::{Config, ConfigErrors};
@@ -23,6 +26,7 @@ use tokio::task::JoinSet;
 
 use crate::cli::banner::{self, Entrance};
 use crate::cli::dev::cells::{PlannedCell, PlannedNode};
+use crate::cli::dev::handler::{Handler, Program};
 use crate::cli::{DevArguments, Exit, front, init, print};
 
 const CLUSTER: &str = "dev";
@@ -46,6 +50,8 @@ const FAILURES: &str =
 struct Plan {
     folder: PathBuf,
     cells: Vec<PlannedCell>,
+    /// The address of the functions of `--handler`, once they run.
+    handler_endpoint: Option<Uri>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -132,7 +138,9 @@ pub(super) async fn dev(mut arguments: DevArguments) -> Exit {
         }
     };
     let result = match &arguments.data_dir {
-        Some(folder) => Plan { folder: folder.clone(), cells }.run(arguments).await,
+        Some(folder) => {
+            Plan { folder: folder.clone(), cells, handler_endpoint: None }.run(arguments).await
+        }
         None => run_in_temporary_folder(cells, arguments).await,
     };
     match result {
@@ -161,7 +169,7 @@ async fn run_in_temporary_folder(
     let path = std::env::temp_dir().join("posthorn-dev-XXXXXX");
     let folder = nix::unistd::mkdtemp(&path)
         .map_err(|error| DevError::File { path: path.clone(), error: error.into() })?;
-    let mut plan = Plan { folder, cells };
+    let mut plan = Plan { folder, cells, handler_endpoint: None };
     let result = plan.run(arguments).await;
     // Best effort: the system cleans its folder for temporary files.
     let _ = std::fs::remove_dir_all(&plan.folder);
@@ -172,15 +180,23 @@ impl Plan {
     async fn run(&mut self, arguments: &DevArguments) -> Result<(), DevError> {
         let mut interrupts = Interrupts::listen().map_err(DevError::Spawn)?;
         self.write_files(arguments)?;
+        let mut servers = JoinSet::new();
+        if let Some(file) = &arguments.handler {
+            let failed = |error| DevError::File { path: file.clone(), error };
+            let program = Program::prepare(file, &self.folder, arguments.ip).map_err(failed)?;
+            let (handler, endpoint) = Handler::start(program).await.map_err(failed)?;
+            self.handler_endpoint = Some(endpoint);
+            servers.spawn(handler.serve());
+        }
+        self.write_configs(arguments, &[])?;
         let config = Config::load(&self.config_path(&self.cells[0].nodes[0]))?;
         let stages = banner::paths(&config.apis);
         let hub = banner::short_hub(&config.apis);
         if stages.is_empty() {
             return Err(DevError::NoStage(arguments.api_file.clone().unwrap_or_default()));
         }
-        let mut relays = JoinSet::new();
         for cell in &mut self.cells {
-            cell.open_front(&mut relays).await;
+            cell.open_front(&mut servers).await;
         }
         let mut children = Vec::new();
         for node in self.nodes() {
@@ -206,14 +222,16 @@ impl Plan {
             Some(Err(error)) => Err(error),
             None => Ok(()),
         };
-        tokio::select! {
+        let result = tokio::select! {
             () = end(&mut children) => result,
             () = interrupts.next() => {
                 // Dropping the handles kills the processes.
                 drop(children);
                 Err(DevError::Killed)
             }
-        }
+        };
+        servers.shutdown().await;
+        result
     }
 
     fn nodes(&self) -> impl Iterator<Item = &PlannedNode> {
@@ -226,6 +244,7 @@ impl Plan {
                 .map_err(|error| DevError::File { path: path.to_owned(), error })
         };
         make(&self.folder)?;
+        make(&self.folder.join(grant::SECRETS))?;
         self.write_hub_key()?;
         let authority = DevAuthority::new(&ClusterName::try_from(CLUSTER)?)?;
         let names = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).into_iter();
@@ -235,7 +254,7 @@ impl Plan {
         for node in &self.cells[0].nodes {
             authority.write(&self.folder, NodeId(node.id))?;
         }
-        self.write_configs(arguments, &[])
+        Ok(())
     }
 
     /// Each node gets links to the other cells of `listed`.
@@ -247,7 +266,7 @@ impl Plan {
         for cell in &self.cells {
             for node in &cell.nodes {
                 let path = self.config_path(node);
-                let text = Plan::config(cell, node, arguments) + &links::section(cell, listed);
+                let text = self.config(cell, node, arguments) + &links::section(cell, listed);
                 // A running node must not read half a file.
                 let draft = path.with_extension("new");
                 let written =
@@ -291,7 +310,7 @@ impl Plan {
         self.folder.join(format!("{}.yaml", node.file_name()))
     }
 
-    fn config(cell: &PlannedCell, node: &PlannedNode, arguments: &DevArguments) -> String {
+    fn config(&self, cell: &PlannedCell, node: &PlannedNode, arguments: &DevArguments) -> String {
         let PlannedNode { id, edge, api, admin, fabric, .. } = node;
         let reloads = if arguments.api_file.is_some() { ",posthorn::reload=info" } else { "" };
         let shared = if *id == 0 && node.is_of_first_cell() { reloads } else { SHARED_WARNINGS };
@@ -318,7 +337,9 @@ impl Plan {
              drain: {{ grace_s: 0, window_s: 1, disconnect_timeout_s: 5 }}\n\
              log: {{ filter: \"warn,openraft=off,{FAILURES}{shared}\" }}\n"
         );
-        if let Some(endpoint) = &arguments.lambda_endpoint {
+        let lambda_endpoint = self.handler_endpoint.as_ref().or(arguments.lambda_endpoint.as_ref());
+        text.push_str(&grant::section(arguments.ip, lambda_endpoint));
+        if let Some(endpoint) = lambda_endpoint {
             let _ = writeln!(
                 text,
                 "aws: {{ lambda_endpoint: \"{endpoint}\", lambda_names_only: true }}"
@@ -423,6 +444,7 @@ impl Plan {
             Some(open) => format!("posthorn connect {}", open.url(edge)),
             None => "No stage accepts plain WebSockets without credentials.".to_owned(),
         };
+        let deploying = grant::describe(arguments, nodes[0].api, &self.folder);
         let folder = self.folder.display();
         let hub = banner::hub(apis).and_then(|hub| Some((self.hub_access(*any_edge, &hub)?, hub)));
         let hub = hub.map_or(String::new(), |([connection_string, client_url], hub)| {
@@ -436,6 +458,7 @@ impl Plan {
              {connect}\n  posthorn post --api {api} CONNECTION_ID MESSAGE\n{hub}\n  \
              The same ports accept TLS (wss://, https://). Programs trust it with\n  \
              export AWS_CA_BUNDLE={folder}/ca.pem NODE_EXTRA_CA_CERTS={folder}/ca.pem\n\n  \
+             {deploying}\n\n  \
              Files are in {folder}. Ctrl-C shuts the cluster down. A second Ctrl-C kills it.\n",
         );
         text

@@ -110,6 +110,9 @@ enum Command {
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Run a cluster on this machine, with an API at /dev.
+    ///
+    /// On a loopback address, you can add APIs with the console or `posthorn deploy`. They may call backends and functions
+    /// on this machine, and read the files in `secrets` of the cluster's folder.
     Dev(DevArguments),
     /// Print a token with which a client can connect to a hub.
     Token(token::TokenArguments),
@@ -246,6 +249,10 @@ struct DevArguments {
     /// local start-lambda`.
     #[arg(long, value_name = "URL")]
     lambda_endpoint: Option<hyper::Uri>,
+    /// Run each function of this Node.js or Python file as a Lambda function of that name. The file is
+    /// reloaded when it changes.
+    #[arg(long, value_name = "FILE", conflicts_with = "lambda_endpoint")]
+    handler: Option<PathBuf>,
     /// Keep the nodes' data in this folder. By default, it is deleted when the cluster stops.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,

@@ -13,6 +13,7 @@ mod event_streams;
 mod framework_logins;
 mod go;
 mod grpcio;
+mod handlers;
 mod hubs;
 mod lambda_layer;
 mod large_messages;
