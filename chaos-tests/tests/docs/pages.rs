@@ -113,7 +113,7 @@ pub fn all() -> Vec<Page> {
             let holds_pages = !folder.as_os_str().is_empty() || name == "docs" || name == "deploy";
             if is_page {
                 paths.push(path);
-            } else if holds_pages && root().join(&path).is_dir() {
+            } else if holds_pages && name != "node_modules" && root().join(&path).is_dir() {
                 folders.push(path);
             }
         }

@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 use parking_lot::Mutex;
 use posthorn_chaos::failures::{TestFolder, assert_no_panic};
 use posthorn_chaos::process::binary;
-use posthorn_chaos::{eventually, within};
+use posthorn_chaos::{eventually, tools, within};
 use posthorn_core::ids::ConnectionId;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
@@ -28,6 +28,21 @@ async fn the_tutorial_works_as_documented() {
     let mut stage = Stage::new(1);
     stage.working_folder.push("docs/examples/order-tracking");
     stage.perform("docs/order-tracking.md").await;
+    stage.leave().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_api_works_as_documented() {
+    let mut stage = Stage::new(11);
+    stage.working_folder.push("docs/examples/first-api");
+    // These replace `npm install`. Node.js also searches the parent folders.
+    for (packages, link) in [("aws-sdk", "node_modules"), ("grpc", "docs/node_modules")] {
+        let node = tools::node(packages).await.command();
+        let modules = node.as_std().get_envs().find_map(|(_, value)| value);
+        stage.link(Path::new(modules.expect("NODE_PATH is set")), link);
+    }
+    stage.link(&root().join("proto"), "proto");
+    stage.perform("docs/first-api.md").await;
     stage.leave().await;
 }
 
@@ -85,6 +100,10 @@ async fn play(path: &str, place: u32) {
 const EXAMPLE: &str = "cargo run -p posthorn-chaos --example backend --";
 /// How pages call the binary before it is in the `PATH`.
 const BUILT: [&str; 2] = ["cargo run -p posthorn --", "target/debug/posthorn"];
+/// Pages may leave these commands at their default address.
+const DEPLOYING: [&str; 2] = ["posthorn deploy", "posthorn rollback"];
+/// The test has already done the work of these commands.
+const PREPARED: [&str; 3] = ["cargo build", "export PATH=", "npm install"];
 
 /// Nodes log these warnings when they or their peers get no CPU time for a moment.
 const STALL_WARNINGS: [&str; 5] = [
@@ -134,6 +153,11 @@ impl Stage {
         Stage { terminals, address, ids, folder, working_folder: PathBuf::new(), path }
     }
 
+    fn link(&self, target: &Path, name: &str) {
+        let linked = std::os::unix::fs::symlink(target, self.folder.path().join(name));
+        linked.expect("a link can be created");
+    }
+
     /// Runs all terminals of a page. The page's loopback addresses are replaced by one of this test.
     async fn perform(&mut self, path: &str) {
         let page = Page::read(path);
@@ -175,7 +199,11 @@ impl Stage {
                 if command == "posthorn init" {
                     command.push_str(&format!(" --host {address}"));
                 }
-                if !command.starts_with("cargo build") && !command.starts_with("export PATH=") {
+                let deploys = DEPLOYING.iter().any(|start| command.starts_with(start));
+                if deploys && !command.contains("--api") {
+                    command.push_str(" --api 127.0.0.1:8081");
+                }
+                if !PREPARED.iter().any(|start| command.starts_with(start)) {
                     screen.type_line(&here(&command, address, ids)).await;
                 }
             } else if let Some(typed) = line.strip_prefix("> ") {
@@ -370,8 +398,8 @@ fn copy(from: &Path, to: &Path, address: &str) {
     std::fs::create_dir_all(to).expect("a folder can be created");
     for entry in std::fs::read_dir(from).expect("a folder can be listed") {
         let entry = entry.expect("an entry can be read");
-        // The stage `courier` leaves its builds there.
-        if entry.file_name() == "target" {
+        // The stage `courier` leaves its builds there, and a reader their packages.
+        if entry.file_name() == "target" || entry.file_name() == "node_modules" {
             continue;
         }
         if entry.path().is_dir() {
