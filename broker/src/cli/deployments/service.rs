@@ -17,7 +17,7 @@ use posthorn_proto::v1::{
     ListDeploymentsRequest, ListDeploymentsResponse, RemoveStageRequest, RemoveStageResponse,
 };
 use serde_json::Value;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt as _;
@@ -129,27 +129,36 @@ impl<'a> Service<'a> {
         let deadline = Instant::now() + Duration::from_secs(self.arguments.timeout_s.into());
         let mut unknown: Option<Status> = None;
         let mut warned = None;
+        let mut answered: Option<Status> = None;
         loop {
             let limit = (deadline - Instant::now()).clamp(ATTEMPT_MIN, ATTEMPT_MAX);
             let mut request = self.access.request(message.clone());
             request.set_timeout(limit);
             let mut client = Client::new(self.access.channel.clone());
-            let answer = timeout(limit + ATTEMPT_MIN, method(&mut client, request)).await;
+            let end = Instant::now() + limit;
+            let answer = timeout_at(end, method(&mut client, request)).await;
             let last = match answer {
                 Ok(Ok(response)) => {
                     self.has_answered = true;
                     return Ok(response.into_inner());
                 }
-                Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("the node does not answer"),
+                Ok(Err(status)) if Instant::now() < end || reason_of(&status).is_some() => status,
+                _ => Status::deadline_exceeded("the node did not answer in time"),
             };
-            self.has_answered |= reason_of(&last).is_some();
+            if reason_of(&last).is_some() {
+                self.has_answered = true;
+                answered = Some(last.clone());
+            }
             if is_unknown(&last) && !unknown.as_ref().is_some_and(is_committed) {
                 unknown = Some(last.clone());
             }
             let may_pass = is_unknown(&last) || last.code() == Code::Unavailable;
-            if !may_pass || !self.has_answered || Instant::now() + RETRY_PAUSE >= deadline {
+            if !may_pass || !self.has_answered {
                 return Err(CallError { last, unknown });
+            }
+            if Instant::now() + RETRY_PAUSE >= deadline {
+                // The last attempt may have been too short for the node to name the cause.
+                return Err(CallError { last: answered.unwrap_or(last), unknown });
             }
             if warned.replace(last.code()) != Some(last.code()) {
                 warn(&format!("{}; trying again", last.message()));
@@ -181,7 +190,9 @@ impl<'a> Service<'a> {
                 let what = "this node's release has no deployments";
                 fail(Exit::Failed, what, Some("upgrade all nodes, or use `api_files`"))
             }
-            _ if self.has_answered && is_unknown(status) => {
+            _ if status.code() == Code::DeadlineExceeded
+                || (self.has_answered && is_unknown(status)) =>
+            {
                 let next = "the request had no effect. `posthorn cluster status` shows the cause";
                 fail(Exit::Unavailable, message, Some(next))
             }

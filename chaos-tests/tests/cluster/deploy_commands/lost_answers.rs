@@ -1,4 +1,4 @@
-//! A proxy passes changes on to a node, but answers 502 instead of the node's result.
+//! Commands that get no answer: the node is frozen, or a proxy replaces its result by 502.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -53,6 +53,13 @@ async fn a_change_whose_answer_is_lost_takes_effect_once() {
 
     team.succeed("apis remove chat/dev").await;
     assert_eq!(team.succeed("apis list --json").await, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_gives_up_on_a_frozen_node() {
+    let cluster = start(1, GRANTS).await;
+    cluster.node(0).pause().await;
+    Team::at(&cluster).fail("rollback chat/dev --timeout-s 1", 3, "did not answer in time").await;
 }
 
 async fn forward(State(mut proxy): State<Proxy>, request: Request) -> Response {
