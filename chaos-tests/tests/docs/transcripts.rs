@@ -91,6 +91,11 @@ async fn cells_work_as_documented() {
     play("docs/cells.md", 10).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn deployments_work_as_documented() {
+    play("docs/deployments.md", 12).await;
+}
+
 async fn play(path: &str, place: u32) {
     let mut stage = Stage::new(place);
     stage.perform(path).await;
