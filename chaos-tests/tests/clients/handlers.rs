@@ -11,7 +11,7 @@ use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::own_ip;
 use posthorn_chaos::failures::assert_no_panic;
 use posthorn_chaos::management::Management;
-use posthorn_chaos::process::binary;
+use posthorn_chaos::process::{binary, spawn_dev};
 use posthorn_chaos::{eventually, tools, within};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -73,16 +73,14 @@ async fn failures_are_printed_and_the_next_call_runs_the_current_code() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_function_that_never_calls_back_does_not_delay_the_next_message() {
+async fn a_function_that_never_calls_back_returns_null() {
     let dev = Dev::with_handler(MOODS[0], &[]).await;
     let code =
         "exports.handler = ({ body }, _, done) => { if (body != 'skip') done(null, { body }) }";
     fs::write(dev.path(MOODS[0]), code).unwrap();
     let mut client = dev.client().await;
-    client.send("skip").await;
-    client.send("next").await;
-    while client.text().await != "next" {}
-    assert!(!dev.read("stderr").contains("timed out"));
+    dev.assert_fails(&mut client, "skip", "the response is not a JSON object").await;
+    assert_eq!(ask(&mut client, "next").await, "next");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -179,6 +177,23 @@ async fn without_a_handler_only_local_backends_are_granted() {
     for integration in [http("backend.invalid"), function()] {
         let error = dev.deploy(&integration).await.unwrap_err();
         assert!(error.contains("integration_uri"), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_granted_beyond_loopback() {
+    tools::assert_root("create a network namespace");
+    let script = "PATH=$PATH:/usr/sbin:/sbin; ip link set lo up && ip address add 192.0.2.1 dev lo && exec \"$@\"";
+    for (ip, api) in [("192.0.2.1", None), ("127.0.0.1", Some("192.0.2.1:8081"))] {
+        let folder = TempDir::new().unwrap();
+        let mut command = tools::installed("unshare");
+        command.args(["--net", "sh", "-c", script, "sh"]).arg(binary());
+        command.args(["dev", "--nodes", "1", "--ip", ip, "--data-dir"]).arg(folder.path());
+        command.envs(api.map(|address| ("POSTHORN_API__LISTEN", address)));
+        let (_dev, line) = spawn_dev(command).await;
+        assert_eq!(line, "posthorn: the cluster is ready");
+        let config = fs::read_to_string(folder.path().join("node-0.yaml")).unwrap();
+        assert!(!config.contains("deployed_apis"), "{config}");
     }
 }
 

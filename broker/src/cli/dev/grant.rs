@@ -15,7 +15,7 @@ const APIS_MAX: u32 = 100;
 
 /// The section `deployed_apis`. It is empty if other machines can reach the nodes.
 pub(super) fn section(ip: IpAddr, lambda_endpoint: Option<&Uri>) -> String {
-    if !ip.is_loopback() {
+    if !is_private(ip) {
         return String::new();
     }
     let mut hosts = ["localhost", "[::1]", "127.0.0.1"].map(str::to_owned).to_vec();
@@ -39,8 +39,8 @@ pub(super) fn section(ip: IpAddr, lambda_endpoint: Option<&Uri>) -> String {
 
 /// A paragraph of the banner. `api` is the address of an API listener.
 pub(super) fn describe(arguments: &DevArguments, api: SocketAddr, folder: &Path) -> String {
-    if !arguments.ip.is_loopback() {
-        return "Deployments are off, because --ip is not a loopback address. Use --api-file."
+    if !is_private(arguments.ip) {
+        return "Deployments are off, because the nodes listen beyond loopback. Use --api-file."
             .to_owned();
     }
     let functions = match (&arguments.handler, &arguments.lambda_endpoint) {
@@ -52,11 +52,18 @@ pub(super) fn describe(arguments: &DevArguments, api: SocketAddr, folder: &Path)
     };
     format!(
         "To add an API, choose APIs > Create API in the console, or run\n  \
-         posthorn deploy --api {api} FILE\n  \
+         posthorn deploy --api {api} FILE --stage STAGE\n  \
          It may call backends on this machine{functions}.\n  \
          Put its secret files into {}.",
         folder.join(SECRETS).display()
     )
+}
+
+/// Environment variables replace the addresses in the nodes' files.
+fn is_private(ip: IpAddr) -> bool {
+    let variables = ["POSTHORN_API__LISTEN", "POSTHORN_ADMIN__LISTEN"].iter();
+    let mut addresses = variables.filter_map(|name| std::env::var(name).ok()?.parse().ok());
+    ip.is_loopback() && addresses.all(|address: SocketAddr| address.ip().is_loopback())
 }
 
 fn is_local(endpoint: &Uri) -> bool {
