@@ -22,6 +22,8 @@ use crate::source::text_of;
 pub struct JwtSettings {
     pub keys: KeySource,
     pub rules: Rules,
+    /// For a deployment: the last valid keys in the file, which apply while that is invalid.
+    pub kept_keys: Option<KeySet>,
 }
 
 /// The location of an issuer's keys.
@@ -130,7 +132,13 @@ impl RawJwt {
             algorithms: self.algorithms(place)?,
         };
         let keys = self.keys(place, fence, &rules.algorithms, findings)?;
-        Ok(JwtSettings { keys, rules })
+        let kept_keys = match (&keys, fence) {
+            (KeySource::File(file, format), Fence::Deployed { .. }) => {
+                read_keys(file, *format).ok()
+            }
+            _ => None,
+        };
+        Ok(JwtSettings { keys, rules, kept_keys })
     }
 
     /// Empty for all.

@@ -47,6 +47,8 @@ pub struct IssuerKeys {
     fetched: watch::Sender<u64>,
     /// Why the last fetch failed.
     fault: Mutex<String>,
+    /// The keys to use if a fetch fails.
+    kept: Mutex<Option<KeySet>>,
 }
 
 /// The reason why a token is rejected.
@@ -79,6 +81,7 @@ impl KeySets {
             cache: Mutex::new(KeyCache::new(Instant::now())),
             fetched: watch::Sender::new(0),
             fault: Mutex::default(),
+            kept: Mutex::default(),
         });
         known.push(Arc::downgrade(&keys));
         keys
@@ -86,6 +89,12 @@ impl KeySets {
 }
 
 impl IssuerKeys {
+    /// Sets the keys to use while their file is invalid.
+    pub fn keeping(self: Arc<IssuerKeys>, keys: Option<KeySet>) -> Arc<IssuerKeys> {
+        *self.kept.lock() = keys;
+        self
+    }
+
     /// Returns the token's claims, if this issuer signed it and it complies with the rules.
     pub async fn accept(
         self: &Arc<IssuerKeys>,
@@ -160,7 +169,8 @@ impl IssuerKeys {
             let keys = format.parse(&bytes).map_err(|error| error.to_string())?;
             Ok((keys, age_max))
         });
-        match parsed {
+        let kept = |error| self.kept.lock().clone().map(|keys| (keys, FILE_AGE)).ok_or(error);
+        match parsed.or_else(kept) {
             Ok((keys, age_max)) => {
                 let (usable, skipped) = keys.counts();
                 info!(source = %self.source, usable, skipped, "fetched the keys of an issuer");
