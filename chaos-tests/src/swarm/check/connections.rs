@@ -221,7 +221,7 @@ fn may_fail(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool
 }
 
 /// Whether a small queue may have been full. `$disconnect` must name that reason, once it comes.
-fn may_overflow(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
+pub(super) fn may_overflow(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
     let mut events = connection.invocations.iter().map(|(_, event)| event);
     let disconnect = events.find(|event| event.route == "$disconnect");
     facts.plan.has(Feature::SmallQueues)

@@ -1,7 +1,7 @@
 //! Each error has a cause, and everything works again after the faults.
 
 use super::Findings;
-use super::connections::is_banned;
+use super::connections::{is_banned, may_overflow};
 use super::facts::{CallFacts, Connection, Facts};
 use crate::swarm::history::{
     Effect, Event, Failure, NEVER, Operation, SECOND, Seen, TIMEOUT, Target, Time, micros,
@@ -141,6 +141,13 @@ fn may_refuse(facts: &Facts<'_>, connection: &Connection<'_>, failure: &Failure,
         TIMEOUT if failure.took < ANSWER_MAX => true,
         // A backend has closed the user's connections during the handshake.
         "503" if connection.opened > at && !connection.closes.is_empty() => true,
+        "503"
+            if connection.opened > at
+                && may_overflow(facts, connection, at)
+                && !connection.invocations.is_empty() =>
+        {
+            true
+        }
         "500" | "502" | "503" if facts.causes.has(Effect::BackendFails, began, at) => true,
         _ => failure.is_temporary() && may_be_unavailable(facts, began, at),
     }
