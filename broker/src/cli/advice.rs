@@ -82,7 +82,7 @@ pub(super) fn of_refusal(status: StatusCode) -> Option<&'static str> {
         StatusCode::UPGRADE_REQUIRED => "the WebSocket handshake is invalid: check each --header",
         StatusCode::TOO_MANY_REQUESTS => "a limit is reached: retry later",
         StatusCode::SERVICE_UNAVAILABLE => {
-            "this node accepts no clients now: use another one. Its /readyz shows the cause"
+            "this node accepts no clients now: use another one. Its /readyz shows the cause, or `posthorn cluster status` for a deployed API"
         }
         status if status.is_server_error() => {
             "the authorizer or the integration of $connect failed"

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use posthorn_api_gateway::address::Target;
 use posthorn_base::clock::epoch_ms;
 use posthorn_config::Config;
 use posthorn_routing::auth::hubs::{Grant, HubKeys};
@@ -71,9 +72,14 @@ fn sign(config: &Config, arguments: &TokenArguments) -> Result<String, String> {
         (None, _) => return Err("name one of its APIs with --hub".to_owned()),
     };
     let names = HubNames::of(&config.apis);
-    let target = names.stage(hub).ok_or_else(|| {
+    // The files do not know the stages of a deployed API.
+    let deployed = hub
+        .split_once('.')
+        .filter(|(id, _)| config.grants.of(id).is_some() && !config.has_file_for(id));
+    let deployed = deployed.map(|(api, stage)| Target { api: api.into(), stage: stage.into() });
+    let target = names.stage(hub).or(deployed.as_ref()).ok_or_else(|| {
         let id = hub.split('.').next().unwrap_or_default();
-        if config.apis.iter().any(|api| *api.id == *id) {
+        if config.apis.iter().any(|api| *api.id == *id) || config.grants.of(id).is_some() {
             format!("name one of the API's stages: --hub {id}.STAGE")
         } else {
             "no API has the ID of --hub".to_owned()
