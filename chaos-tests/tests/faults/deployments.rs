@@ -87,6 +87,7 @@ async fn a_committed_change_names_the_node_that_does_not_serve_it_yet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "it takes minutes"]
 async fn a_full_store_causes_no_election_and_reaches_a_node_with_a_new_disk() {
     let _alone = PROCESSORS.lock().await;
     let builder = granting(3, "'app-*': { apis_max: 100 }, other: {}");

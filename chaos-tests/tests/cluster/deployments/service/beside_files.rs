@@ -83,6 +83,8 @@ usage_plans: {{ all: {{ api_keys: [one], api_stages: [{{ api_id: chat, stage: pr
         assert_eq!(client.text().await, path);
     }
 
+    post(&cluster, "/prod/@groups/news", "for the file's stage").await;
+
     let after = status(&cluster, 0).await;
     assert_eq!(after.definitions_digest, before.definitions_digest);
     assert!(before.deployments_digest.is_empty() && !after.deployments_digest.is_empty());

@@ -10,13 +10,17 @@ use posthorn_chaos::backend::{Backend, id_in};
 use posthorn_chaos::deployments::{
     Deployer, ask, call_within, connect, document, granting, rejected, reply, saying, stored,
 };
+use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::server::Serving;
 use posthorn_chaos::{eventually, within};
 use posthorn_proto::v1::DeployRequest;
 use serde_json::json;
 use tokio::sync::Barrier;
 
-use super::{SECRET, TWO_STAGES, WITH_HISTORY, WITH_LOGIN, api, calling, news, post, with, write};
+use super::{
+    SECRET, TWO_STAGES, WITH_HISTORY, WITH_LOGIN, api, await_problems, calling, edit, news, post,
+    with, write,
+};
 
 const GRANT: &str = "'chat*': { backends: ['http://127.0.0.1:*'] }";
 
@@ -163,4 +167,55 @@ async fn a_removal_waits_for_disconnects_and_leaves_no_history_or_metric() {
     assert_eq!(backend.drain().await.len(), 1);
     assert_eq!(deployer.list("").await.unwrap().apis, []);
     eventually("the metrics to go", || async { (!has_metrics().await).then_some(()) }).await;
+}
+
+#[tokio::test]
+async fn a_stage_without_its_grant_keeps_what_it_owes_and_can_be_removed() {
+    let backend = Backend::start(|_| (200, String::new())).await;
+    let cluster = granting(1, GRANT).start().await;
+    let deployer = Deployer::at(&cluster, 0).await;
+    deployer.deploy("chat", &with(calling("$disconnect", &backend.url()), WITH_HISTORY)).await;
+    post(&cluster, "/chat/prod/@groups/news", "kept").await;
+    let history = news(&cluster).await;
+    let mut leaving = connect(&cluster, 0, "/chat/prod").await.unwrap();
+    let mut staying = connect(&cluster, 0, "/chat/prod").await.unwrap();
+    let id = leaving.id().await;
+    edit(&cluster, 0, GRANT, "");
+    await_problems(&cluster, 0, "unserved", &["chat"]).await;
+    leaving.close().await;
+    eventually("a pending $disconnect", || async {
+        (super::status(&cluster, 0).await.disconnects_under_way > 0).then_some(())
+    })
+    .await;
+    assert_eq!(backend.drain().await.len(), 0);
+    edit(&cluster, 0, GRANT, GRANT);
+    assert_eq!(id_in(&backend.event().await), id);
+    assert_eq!(news(&cluster).await, history);
+    assert_eq!(reply(&mut staying).await, "mock");
+    staying.close().await;
+    backend.event().await;
+
+    edit(&cluster, 0, GRANT, "");
+    await_problems(&cluster, 0, "unserved", &["chat"]).await;
+    assert!(deployer.remove("chat", "prod").await.unwrap().is_api_removed);
+    await_problems(&cluster, 0, "unserved", &[]).await;
+}
+
+#[tokio::test]
+async fn a_removal_ends_a_reliable_connection_whose_client_is_away() {
+    let backend = Backend::start(|_| (200, String::new())).await;
+    let cluster = granting(2, &GRANT.replace("chat", "dev")).one_voter().start().await;
+    let deployer = Deployer::at(&cluster, 0).await;
+    let hub = "stages: { prod: { clients: [hub], connection_copies: 2 } }";
+    let hub = with(calling("$disconnect", &backend.url()), hub);
+    deployer.deploy("dev", &hub).await;
+    let mut away = HubClient::connect(&cluster, 1).await;
+    away.client.cut().await;
+    assert_eq!(deployer.remove("dev", "prod").await.unwrap().closed, 1);
+    assert_eq!(Vec::from_iter(backend.drain().await.iter().map(id_in)), [&*away.id]);
+    deployer.deploy("dev", &hub).await;
+    let mut returned = away.attempt(&cluster, 0).await;
+    while let Ok(frame) = returned.next().await {
+        assert!(!frame.to_string().contains("\"connected\""), "{frame}");
+    }
 }

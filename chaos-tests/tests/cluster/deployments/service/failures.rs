@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use super::{
     SECRET, TWO_STAGES, WITH_LOGIN, api, await_answer, await_problems, calling, edit, status, write,
 };
+use crate::commands::check;
 
 #[tokio::test]
 async fn a_node_is_ready_only_with_the_deployments_of_its_snapshot_and_log() {
@@ -152,9 +153,26 @@ async fn a_new_generation_is_empty_until_a_nodes_export_is_restored() {
     assert_eq!(await_export(&path, &last.revision).await, export);
 }
 
+#[tokio::test]
+async fn the_export_of_the_deepest_document_is_valid() {
+    let cluster = granting(1, "chat: {}").start().await;
+    let deployer = Deployer::at(&cluster, 0).await;
+    let mut chat = saying("deep");
+    for depth in (1..130).rev() {
+        chat["models"]["A"]["schema"] = (0..depth).fold(json!({}), |own, _| json!({ "not": own }));
+        if deployer.send(document("chat", &chat)).await.is_ok() {
+            break;
+        }
+    }
+    let path = cluster.data_dir(0).join("deployments.json");
+    await_export(&path, &deployer.api("chat").await.revision).await;
+    let checked = check(&path);
+    assert_eq!(checked.code, 0, "{}", checked.stderr);
+}
+
 async fn await_export(path: &Path, revision: &str) -> Value {
     let export = eventually("a current export", || async {
-        let export: Value = fs::read_to_string(path).ok()?.parse().expect("it is never partial");
+        let export: Value = fs::read_to_string(path).ok()?.parse().expect("it is valid JSON");
         (export["revision"] == revision).then_some(export)
     })
     .await;
