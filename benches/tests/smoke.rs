@@ -34,6 +34,7 @@ scenarios! {
     large_node_delivers_large_messages: "large-node --payload-bytes 100000 --broadcast-s 0" => LARGE_NODE,
     large_node_survives_a_kill: "large-node --reliable --ending kill" => LARGE_NODE,
     large_node_survives_a_drain: "large-node --reliable --ending drain" => LARGE_NODE,
+    large_node_times_deployments: "large-node --reliable --deployments 3" => ["until live", "kept their connection"],
     large_node_works_with_sockets: "large-node --reliable --sockets" => LARGE_NODE,
 }
 

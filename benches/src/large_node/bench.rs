@@ -4,6 +4,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::deployments::deployer_principal;
 use posthorn_chaos::process::Launch;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -18,7 +19,7 @@ use super::observer::Longest;
 use super::options::LargeNode;
 use super::publishers::Publishers;
 use super::results::Results;
-use super::{LARGE, NODES, hub};
+use super::{LARGE, NODES, deployments, hub};
 use crate::report::{Figure, count};
 use crate::usage::{cpu_time, process, resident_bytes};
 
@@ -258,8 +259,9 @@ impl Drop for Bench<'_> {
 }
 
 async fn start_cluster(options: LargeNode) -> io::Result<Cluster> {
-    let apis = hub::api(if options.reliable { 2 } else { 1 });
-    let settings = options.settings() + hub::PRINCIPALS;
+    let is_deployed = options.deployments > 0;
+    let apis = if is_deployed { deployments::GRANT.to_owned() } else { hub::api(options.copies()) };
+    let settings = options.settings() + hub::PRINCIPALS + &deployer_principal();
     let workers =
         options.workers.map(|count| ("TOKIO_WORKER_THREADS".to_owned(), count.to_string()));
     let launch = Launch {
@@ -268,5 +270,10 @@ async fn start_cluster(options: LargeNode) -> io::Result<Cluster> {
         environment: workers.into_iter().collect(),
         ..Launch::default()
     };
-    Ok(Cluster::of(NODES.len()).apis(apis).settings(settings).launch(launch).start().await)
+    let cluster =
+        Cluster::of(NODES.len()).apis(apis).settings(settings).launch(launch).start().await;
+    if is_deployed {
+        deployments::deploy(&cluster, options, 0).await?;
+    }
+    Ok(cluster)
 }

@@ -9,6 +9,7 @@
 mod bench;
 mod bystanders;
 mod crowd;
+mod deployments;
 mod dialer;
 mod gauges;
 pub mod host;
@@ -66,6 +67,9 @@ async fn run_phases(bench: &mut Bench<'_>) -> io::Result<()> {
     let empty_bytes = bench.resident_bytes();
     connect(bench).await?;
     idle(bench, empty_bytes).await?;
+    if bench.options.deployments > 0 {
+        deployments::measure(bench).await?;
+    }
     broadcast(bench).await?;
     list_busiest(bench).await?;
     if bench.options.ending != Ending::None {

@@ -35,6 +35,9 @@ pub struct LargeNode {
     /// How long they broadcast. With 0, each sends one message.
     #[arg(long, default_value_t = 10, default_value_if("smoke", "true", "1"))]
     pub broadcast_s: u64,
+    /// Deploys the clients' API this many times with 300 routes, before the broadcasts. With 0, it is in a file.
+    #[arg(long, default_value_t = 0)]
+    pub deployments: usize,
     /// How the large node ends, during further broadcasts.
     #[arg(long, value_enum, default_value_t = Ending::None)]
     #[arg(requires_ifs([("kill", "reliable"), ("drain", "reliable")]))]
@@ -70,6 +73,10 @@ impl LargeNode {
         let LargeNode { clients, publishers, payload_bytes, .. } = *self;
         let (is_reliable, has_probes) = (self.reliable, !self.no_probes);
         Shape { clients, publishers, payload_bytes, is_reliable, has_probes }
+    }
+
+    pub(super) fn copies(&self) -> u8 {
+        if self.reliable { 2 } else { 1 }
     }
 
     /// The sections `edge` and `drain` of each node.
