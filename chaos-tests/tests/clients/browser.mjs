@@ -45,7 +45,7 @@ export async function write(page, label, text) {
 /** With a name, also takes a picture. */
 export async function fitsOnPhone(page, name) {
   await page.setViewportSize({ width: 390, height: 844 });
-  const isCut = await page.evaluate(() => [...document.querySelectorAll("html, .table")].some((own) => own.scrollWidth > own.clientWidth));
+  const isCut = await page.evaluate(() => [...document.querySelectorAll("html, .table, dialog")].some((own) => own.scrollWidth > own.clientWidth));
   assert(!isCut, "the page or a table is wider than a phone");
   if (pictures && name) await page.screenshot({ path: `${pictures}/${name}.png`, clip: { x: 0, y: 0, width: 390, height: 620 } });
   await page.setViewportSize({ width: 1280, height: 760 });

@@ -170,6 +170,49 @@ async fn an_operator_sees_the_links_to_other_cells() {
     assert_eq!(client.text().await, "across");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_user_deploys_an_api_by_keyboard_and_gets_the_post_of_a_local_handler() {
+    let handler = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/console/handler.cjs");
+    let mut command = Command::new(binary());
+    command.args(["dev", "--json", "--handler", handler, "--ip", &own_ip().to_string()]);
+    // This environment has aws-sdk v2.
+    let node = tools::node("lambda-layer").await.command();
+    command.envs(node.as_std().get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let (_dev, ready) = spawn_dev(command).await;
+    let ready: Value = serde_json::from_str(&ready).unwrap();
+
+    let url = format!("http://{}", ready["nodes"][0]["admin"].as_str().unwrap());
+    tools::browse("console/first_api.mjs", &url, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_team_with_only_the_permission_deploy_edits_promotes_and_rolls_back() {
+    browse_with_grant("console/team.mjs").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_editors_do_not_overwrite_each_other() {
+    browse_with_grant("console/two_editors.mjs").await;
+}
+
+/// The tokens of `team` and `reader` are their names. The script gets a granted and a forbidden origin.
+async fn browse_with_grant(script: &str) {
+    let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let [granted, forbidden] =
+        listeners.each_ref().map(|own| format!("http://{}", own.local_addr().unwrap()));
+    let [team, reader] = ["team", "reader"].map(|token| Sha256::of(token.as_bytes()));
+    let settings = format!(
+        "admin: {{ listen: \"{{ip}}:0\", console: true }}\n\
+         deployed_apis: {{ chat: {{ backends: ['{granted}'] }} }}\n\
+         principals:\n  \
+         team: {{ permissions: ['chat/*/deploy'], token_sha256: [{team}] }}\n  \
+         reader: {{ permissions: ['*/*/inspect'], token_sha256: [{reader}] }}\n"
+    );
+    let cluster = Cluster::of(1).settings(settings).steady().start().await;
+    let url = format!("http://{}", cluster.node(0).at("admin"));
+    tools::browse(script, &url, &[&granted, &forbidden]).await;
+}
+
 #[tokio::test]
 #[ignore = "not a test: records the animation of the README"]
 async fn the_readme_shows_a_real_run() {

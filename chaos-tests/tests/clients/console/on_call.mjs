@@ -13,7 +13,7 @@ await write(page, "Token", "root");
 await node(0).getByText("definitions rejected").waitFor();
 await node(0).getByText(/^It keeps its previous definitions: ./).waitFor();
 await node(1).getByText("definitions differ").waitFor();
-await node(1).getByText(/^fabric expires in \d+ years$/).waitFor();
+await node(1).getByText("fabric does not expire").waitFor();
 await node(2).getByText("unreachable").first().waitFor();
 assert.deepEqual([...new Set(await node(2).locator("dd").allTextContents())], ["unknown"]);
 assert.equal(await node(2).getByRole("button").count(), 0);

@@ -5,10 +5,17 @@ import { askForToken, token } from './sign-in.js';
 
 const REFRESH_MS = 2000;
 
-/** The addresses for clients, as they were when the page was loaded. */
+/** The addresses for clients, as they were when the view was opened. */
 export const endpoints = await (await fetch('endpoints')).json();
 /** Aborted when another view is shown. */
 export let shown = new AbortController();
+
+/** Deployments add stages. If the node does not answer, the last addresses stay. */
+export async function refreshEndpoints() {
+  const current = await fetch('endpoints', { signal: AbortSignal.timeout(REFRESH_MS) }).then((response) => response.json()).catch(() => endpoints);
+  if (JSON.stringify(current) !== JSON.stringify(endpoints)) inspected = undefined;
+  Object.assign(endpoints, current);
+}
 
 export function begin() {
   shown.abort();
@@ -91,6 +98,14 @@ export function act(task) {
   showProblem('');
   return attempt(task);
 }
+
+/** A button's handler that ignores clicks while its task runs. A disabled button would lose the focus. */
+export const oneAtATime = (task) => async ({ currentTarget }) => {
+  if (currentTarget.ariaBusy) return;
+  currentTarget.ariaBusy = 'true';
+  await act(task);
+  currentTarget.ariaBusy = null;
+};
 
 /** Repeats a task until the signal is aborted. */
 export async function repeat(task, { signal } = shown, pauseMs = REFRESH_MS) {

@@ -2,12 +2,17 @@
 
 import { call, endpoints, onSubmit, shown } from './api.js';
 import { field, h, log, select } from './dom.js';
+import { reasonOf } from './failures.js';
 import { readable, valueOf } from './messages.js';
 import { connect as connectToHub } from './posthorn.js';
 
 const HUB_ROLES = ['webpubsub.joinLeaveGroup', 'webpubsub.sendToGroup'];
 /** The library's functions that send. */
 const HUB_SENDS = [['sendToGroup', 'to a group'], ['send', 'as an event'], ['request', 'as a request']];
+/** A node may reject a handshake before it records the failure. */
+const RECORDING_MS = 300;
+/** Allows for a difference between the clocks of the browser and the node. */
+const RECENT_MS = 5000;
 
 const words = (text) => text.split(/[\s,]+/).filter(Boolean);
 
@@ -17,9 +22,23 @@ const waysOf = (stages) => stages.flatMap(({ api, stage, path, isPlain, isHub, h
   isHub && { name: `hub ${api}.${stage}`, api, stage, path: `/client/hubs/${api}.${stage}`, hub: `${api}.${stage}`, example: 'Hello!' },
 ]).filter(Boolean);
 
+/** Browsers hide the response to a failed handshake, so this asks the nodes for the stage's latest one. */
+async function explainRejection({ api, stage } = {}) {
+  const since = Date.now() - RECENT_MS;
+  await new Promise((resolve) => setTimeout(resolve, RECORDING_MS));
+  const { failures = [], code } = await call('AdminService/ListFailures', { apiId: api, stage, route: '$connect' }).catch((error) => error);
+  const latest = failures.find(({ reason, requests }) => requests[0].atMs > since && !/_(WARNING|SLOW)$/.test(reason));
+  if (latest) return { about: 'the latest failed handshake of this stage', text: [reasonOf(latest), latest.requests[0].error].filter(Boolean).join(': ') };
+  const advice = 'Check the URL and its token, and that this browser can reach the port.';
+  return { text: code === 'PermissionDenied' ? `${advice} The exact reason needs the permission \`inspect\`.` : advice };
+}
+
 /** Like `openHub`, returns functions that send and close. */
-function openPlain({ url, subprotocol }, add, onClosed) {
+function openPlain({ url, subprotocol, way }, add, onClosed) {
   const socket = new WebSocket(url, words(subprotocol));
+  const explain = async () => add(Date.now(), 'not connected', await explainRejection(way), 'failed');
+  socket.addEventListener('error', explain);
+  socket.addEventListener('open', () => socket.removeEventListener('error', explain));
   socket.onopen = () => add(Date.now(), 'connected', { text: [url, socket.protocol].filter(Boolean).join(', ') });
   socket.onmessage = async ({ data }) => add(Date.now(), 'received', readable(typeof data === 'string' ? data : await data.text()));
   socket.onclose = ({ code, reason }) => {
@@ -91,7 +110,7 @@ export function showClient(view, parameters) {
   };
   const toggle = onSubmit((values) => {
     if (opened) return opened.close();
-    opened = way?.hub ? openHub({ ...values, token: tokensFor(values) }, add, onClosed) : openPlain(values, add, onClosed);
+    opened = way?.hub ? openHub({ ...values, token: tokensFor(values) }, add, onClosed) : openPlain({ ...values, way }, add, onClosed);
     submit.textContent = 'Disconnect';
   });
   const send = onSubmit((values) => {

@@ -2,12 +2,20 @@
 
 import { call, repeat, shown } from './api.js';
 import { otherCells } from './cells.js';
+import { listDeployments } from './deployments.js';
 import { count, h, plural, redraw } from './dom.js';
 import { nodeCard } from './nodes.js';
 import { drawRates, ratesOf } from './rates.js';
 import { COUNTS_REFRESH_MS, isInTrouble, missingCounts, routesOf, worstRoutes } from './routes.js';
 
 const tile = (value, label, href, isBad) => h(href ? 'a' : 'div', { id: label, class: `tile ${isBad ? 'bad' : ''}`, href }, h('b', {}, value), h('span', {}, label));
+
+/** A user who may only deploy begins at the APIs. */
+async function redirectDeployer(error) {
+  const mayDeploy = () => listDeployments().then(({ grants }) => grants.length > 0, () => false);
+  if (error.code === 'PermissionDenied' && !location.hash && await mayDeploy()) location.replace('#apis');
+  throw error;
+}
 
 export function showCluster(view) {
   let cluster;
@@ -35,7 +43,7 @@ export function showCluster(view) {
     draw();
   }, shown, COUNTS_REFRESH_MS);
   return repeat(async () => {
-    ({ cluster } = await call('AdminService/GetCluster'));
+    ({ cluster } = await call('AdminService/GetCluster').catch(redirectDeployer));
     document.getElementById('name').textContent = cluster.cellId === undefined ? cluster.name : `${cluster.name}, cell ${cluster.cellId}`;
     draw();
   });

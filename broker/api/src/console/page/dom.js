@@ -13,14 +13,21 @@ export function h(tag, properties = {}, ...children) {
   return element;
 }
 
-/** Replaces what is shown, unless the user selects text in it. Elements with the same ID keep the focus. */
+/** Replaces what is shown, unless the user selects text in it, and returns whether it did. Elements with the same ID keep the focus. */
 export function redraw(parent, ...children) {
   const selection = getSelection();
-  if (!selection.isCollapsed && parent.contains(selection.anchorNode)) return;
+  if (!selection.isCollapsed && parent.contains(selection.anchorNode)) return false;
   const focused = parent.contains(document.activeElement) && document.activeElement.id;
   parent.replaceChildren(...children.flat(Infinity).filter(Boolean));
   if (focused) document.getElementById(focused)?.focus();
+  return true;
 }
+
+/** Shows the parts of a text that are in backticks as code. */
+export const withCode = (text) => text.split(/`([^`]+)`/).map((part, place) => (place % 2 ? h('code', {}, part) : part));
+
+/** The title of a view below APIs. */
+export const heading = (text) => h('h1', { class: 'below' }, h('a', { href: '#apis' }, 'All APIs'), text);
 
 export const count = (number) => number.toLocaleString('en');
 export const perSecond = (rate) => (rate < 10 ? rate.toFixed(1) : count(Math.round(rate)));

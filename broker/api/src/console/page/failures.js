@@ -28,7 +28,7 @@ const REASONS = {
   CELL_UNREACHABLE: 'Another cell could not be reached',
 };
 
-const reasonOf = ({ reason, status }) => (status ? `The backend answered with status ${status}` : REASONS[reason.replace('FAILURE_REASON_', '')] ?? reason);
+export const reasonOf = ({ reason, status }) => (status ? `The backend answered with status ${status}` : REASONS[reason.replace('FAILURE_REASON_', '')] ?? reason);
 
 /** Shows whether a repair has worked. Nodes of earlier releases count no recent failures. */
 function rateOf({ recentCount, requests }) {
@@ -43,15 +43,16 @@ function entry(failure, opened) {
   const { apiId, stage, route, integrationId, requests } = failure;
   const key = keyOf(failure);
   const onToggle = ({ target }) => (target.open ? opened.add(key) : opened.delete(key));
-  const rows = requests.map(({ atMs, nodeId, connectionId, requestId, durationMs, error }) => cells(
+  const rows = requests.map(({ atMs, nodeId, connectionId, requestId, durationMs, error }, place) => cells(
     clock(atMs), h('a', { id: `${requestId}${connectionId}`, class: 'code', href: `#connections?id=${connectionId}` }, connectionId),
-    h('span', { class: 'code' }, requestId || '–'), nodeId, durationMs === undefined ? '–' : `${count(durationMs)} ms`, h('span', { class: 'text' }, error || '–')));
+    h('span', { class: 'code' }, requestId || '–'), nodeId, durationMs === undefined ? '–' : `${count(durationMs)} ms`, h('span', { class: 'text' }, place > 0 && error && error === requests[place - 1].error ? 'the same' : error || '–')));
   return h('details', { open: opened.has(key), ontoggle: onToggle },
     h('summary', { id: key },
       h('b', {}, route ?? 'no route'),
-      h('span', { class: 'reason' }, h('div', {}, reasonOf(failure)), h('code', {}, requests[0].error)),
+      h('span', { class: 'reason' }, reasonOf(failure)),
       h('span', { class: 'faint' }, [apiId && `${apiId} / ${stage}`, integrationId].filter(Boolean).join(' · ')),
-      h('span', {}, rateOf(failure), h('div', { class: 'faint' }, `${count(failure.count)} ×, ${ago(requests[0].atMs)}`))),
+      h('span', { class: 'when' }, rateOf(failure), h('div', { class: 'faint' }, `${count(failure.count)} ×, ${ago(requests[0].atMs)}`)),
+      !!requests[0].error && h('code', {}, requests[0].error)),
     table(['Time', 'Connection', 'Request ID', 'Node', 'Duration', 'Error'], rows));
 }
 

@@ -17,8 +17,8 @@ const leftMs = ({ expiresAtS }) => (expiresAtS ? expiresAtS * 1000 - Date.now() 
 
 /** @param {Answer} certificate */
 function expiryOf(certificate) {
-  if (!certificate.expiresAtS) return 'does not expire';
   const left = leftMs(certificate);
+  if (left > 100 * YEAR_MS) return 'does not expire';
   if (left > 2 * YEAR_MS) return `expires in ${Math.floor(left / YEAR_MS)} years`;
   return left > 0 ? `expires in ${duration(left)}` : `expired ${duration(-left)} ago`;
 }

@@ -44,6 +44,8 @@ form.addEventListener('submit', (event) => {
   dispatchEvent(new Event('signedin'));
 });
 signOut.addEventListener('click', () => {
+  // Drafts may contain secrets.
+  sessionStorage.clear();
   change(undefined);
   dispatchEvent(new Event('signedin'));
 });

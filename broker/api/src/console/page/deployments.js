@@ -1,0 +1,49 @@
+// @ts-check
+// Reads the deployments of the cluster.
+
+import { call } from './api.js';
+import { copy, format, get, parse, set } from './settings.js';
+
+/** @typedef {Record<string, any>} Answer A message of the API, as JSON. */
+/** @typedef {import('./settings.js').Settings} Settings */
+
+/**
+ * With an ID, lists only that API, but with its history.
+ * @type {(apiId?: string) => Promise<{ apis: Answer[], grants: Answer[], absentRevision: string }>}
+ */
+export const listDeployments = (apiId) => call('DeploymentService/ListDeployments', { apiId });
+
+/** @type {(api: Answer | undefined, name: string) => Answer | undefined} */
+export const stageOf = (api, name) => api?.stages.find((/** @type {Answer} */ stage) => stage.name === name);
+
+/**
+ * Never returns the masked form, so the result can be deployed.
+ * @type {(apiId: string, deployment: number) => Promise<Settings>}
+ */
+export const settingsOf = async (apiId, deployment) => {
+  const { document } = await call('DeploymentService/GetDeployment', { apiId, deployment });
+  if (!document) throw new Error(`you need the permission \`${apiId}/*/deploy\` to change this API`);
+  return parse(document).apis[apiId];
+};
+
+/** @type {(apiId: string, settings: Settings) => string} */
+export const documentOf = (apiId, settings) => JSON.stringify({ apis: { [apiId]: settings } });
+
+/**
+ * Prepares settings for the stage `to`, which they must list. With `keepsOwn`, a deployed stage keeps its entry even if they have another.
+ * Returns the same object if nothing has to change, or else a copy and a remark for the user.
+ * @param {Settings} settings
+ * @param {{ api?: Answer, from: string, to: string, keepsOwn?: boolean }} change
+ * @returns {Promise<{ settings: Settings, remark?: string }>}
+ */
+export async function withStage(settings, { api, from, to, keepsOwn }) {
+  const listed = get(settings, ['stages', to]);
+  const live = stageOf(api, to);
+  if (listed !== undefined && !(live && keepsOwn)) return { settings };
+  const entry = live ? (await settingsOf(api?.apiId, live.deployment)).stages[to] : get(settings, ['stages', from]);
+  if (live && format(entry) === format(listed)) return { settings };
+  const extended = copy(settings);
+  set(extended, ['stages', to], entry ?? {});
+  if (live) return { settings: extended, remark: `The stage ${to} keeps its own variables and limits.` };
+  return { settings: extended, remark: `The new stage ${to} gets ${entry ? `the variables and limits of ${from}` : 'the default settings'}.` };
+}

@@ -1,0 +1,144 @@
+// A team that may only deploy `chat` corrects errors, deploys, promotes and rolls back. Others can only read.
+import assert from "node:assert/strict";
+
+import { end, fitsOnPhone, follow, open, values, write } from "../browser.mjs";
+import { button, confirm, differences, download, editText, faultOf, review, stage } from "./deploying.mjs";
+
+const MARKUP = "<u>text</u>";
+const [granted, forbidden] = values;
+const page = await open("/");
+const staysText = async () => assert.equal(await page.locator("u").count(), 0);
+
+async function isRejected(label, rule) {
+  await button(page, "Review and deploy").click();
+  assert.match(await faultOf(page, label), rule);
+  assert.equal(await page.locator(":focus").getAttribute("aria-invalid"), "true");
+  await staysText();
+}
+
+async function promote(number, to = "prod") {
+  await button(stage(page, "dev"), "Promote").click();
+  await write(page, "Target stage", to);
+  await page.getByText("Checked by 1 node.").waitFor();
+  await confirm(page, "Promote", number, to);
+}
+
+async function replyOf(name) {
+  const url = await stage(page, name).getByText(/^ws:/).textContent();
+  return page.evaluate((url) => new Promise((resolve) => {
+    const socket = new WebSocket(url);
+    socket.onopen = () => socket.send("hello");
+    socket.onmessage = ({ data }) => resolve(data);
+    socket.onerror = () => resolve("rejected");
+  }), url);
+}
+
+const edit = (name) => stage(page, name).getByRole("link", { name: "Edit" }).click();
+
+await write(page, "Token", "team");
+await page.getByRole("link", { name: "Create API" }).click();
+await isRejected("API name", /1 to 128/);
+await page.getByLabel("API name").fill("shop");
+await isRejected("API name", /deploy/);
+await page.getByLabel("API name").fill("chat");
+for (const key of ["$default", MARKUP, "__proto__"]) await write(page, "Route key", key);
+await page.getByLabel("Endpoint URL").fill(`${forbidden}/events`);
+await isRejected("Endpoint URL", /backends/);
+await fitsOnPhone(page);
+await page.getByLabel("Endpoint URL").fill(`${granted}/events?key=a-secret`);
+await page.getByLabel("Route selection expression").fill("${request.body");
+await isRejected("Route selection expression", /./);
+await page.getByLabel("Route selection expression").fill("$request.body.type");
+await write(page, "Another integration", "reply");
+await page.getByRole("group", { name: "Integration reply" }).getByLabel("Integration type").selectOption("Mock");
+await page.getByRole("group", { name: "Route $default" }).getByLabel("Integration").selectOption("reply");
+await page.getByRole("group", { name: "Route $default" }).getByLabel("Two-way").check();
+
+// A reload keeps the draft, even while its text is invalid.
+await editText(page, (text) => text.replace('"echo": true', `"body": "${MARKUP} 1"`).replace("{", '{ "modles": oops,'));
+await page.reload();
+await isRejected("Settings as JSON", /invalid JSON/);
+assert(await page.getByLabel("API name").isDisabled());
+await editText(page, (text) => text.replace("oops", '{ "Id": { "schema": { "maximum": 9223372036854775807 } } }'));
+await isRejected("Settings as JSON", /modles/);
+await editText(page, (text) => text.replace("modles", "models").replace("{", `{ "description": "${"x".repeat(270_000)}",`));
+await isRejected("Settings as JSON", /256 KiB|262144/);
+await editText(page, (text) => text.replace(/x{1000,}/, MARKUP));
+
+// A key that is only typed counts, too.
+await page.getByLabel("Route key").fill("connect");
+await button(page, "Add $disconnect").click();
+await review(page);
+await page.getByRole("dialog").getByText(/^Warning: routes\.connect/).waitFor();
+await staysText();
+await page.getByLabel("Note").fill(MARKUP);
+await confirm(page, "Deploy", 1, "dev");
+await page.getByRole("row", { name: `team ${MARKUP}` }).waitFor();
+await staysText();
+await promote(1);
+
+await edit("prod");
+await editText(page, (text) => text.replace('"prod": {', '"prod": { "connections_max": 77,'));
+await review(page);
+await confirm(page, "Deploy", 2, "prod");
+await edit("dev");
+await editText(page, (text) => text.replace(`${MARKUP} 1`, "second"));
+// Looking at another choice loses nothing.
+for (const type of ["MOCK", "HTTP_EVENT"]) await page.getByLabel("Integration type").first().selectOption(type);
+await review(page);
+assert.deepEqual(await differences(page), ["integrations.reply.mock_response.body"]);
+await confirm(page, "Deploy", 3, "dev");
+assert.deepEqual([await replyOf("dev"), await replyOf("prod")], ["second", `${MARKUP} 1`]);
+await promote(4);
+assert.equal(await replyOf("prod"), "second");
+const promoted = await download(page, "prod");
+for (const kept of ["key=a-secret", "9223372036854775807", '"__proto__"', '"connections_max": 77']) assert(promoted.includes(kept), kept);
+await button(stage(page, "prod"), "Roll back").first().click();
+await confirm(page, "Roll back", 2, "prod");
+assert.equal(await replyOf("prod"), `${MARKUP} 1`);
+
+// A rollback that removes the authorizer needs a second confirmation.
+await edit("dev");
+await page.getByLabel("Authorization").selectOption("JWT");
+await isRejected("Issuer", /./);
+await page.getByLabel("Issuer").fill("https://issuer.test");
+await page.getByLabel("Audience").fill("chat, app");
+await page.getByLabel("JWKS URL").fill(`${forbidden}/keys`);
+await isRejected("JWKS URL", /backends/);
+await page.getByLabel("JWKS URL").fill(`${granted}/keys`);
+await review(page);
+await confirm(page, "Deploy", 5, "dev");
+await button(stage(page, "dev"), "Roll back").first().click();
+await button(page.getByRole("dialog"), "Roll back").click();
+await page.getByLabel("Roll back anyway").and(page.locator(":focus")).check();
+assert.equal(await replyOf("dev"), "rejected");
+await fitsOnPhone(page);
+await confirm(page, "Roll back", 3, "dev");
+assert.equal(await replyOf("dev"), "second");
+// No document lists this stage.
+await promote(6, "test");
+assert.equal(await replyOf("test"), "second");
+await fitsOnPhone(page);
+await edit("dev");
+await write(page, "Route key", "unfinished");
+await follow(page, "APIs");
+await follow(page, "Edit and deploy");
+await page.getByRole("link", { name: "Continue draft" }).waitFor();
+assert(await page.locator("#problem").isHidden());
+
+await button(page, "Sign out").click();
+assert.equal(await page.evaluate(() => sessionStorage.length), 0);
+await write(page, "Token", "reader");
+await stage(page, "prod").waitFor();
+assert.equal(await page.locator("#view button").count(), 0);
+assert(!(await page.content()).includes("a-secret"));
+await page.goto(page.url().replace(/#.*/, "#edit?api=chat&stage=dev"));
+await page.getByText("Ask your operator for a grant").waitFor();
+await fitsOnPhone(page);
+await follow(page, "APIs");
+await follow(page, "Definition");
+await page.getByText(/read-only here.*\.yaml/).waitFor();
+await page.getByText('"integration_type"').waitFor();
+await fitsOnPhone(page);
+
+await end((problem) => /status of 40[013]|WebSocket connection to .* failed/.test(problem));
