@@ -21,7 +21,8 @@ pub(super) fn calls(facts: &Facts<'_>, findings: &mut Findings) {
             }
         }
         // A node names the missing ones just before the deadline, where others report a timeout.
-        let took = call.ended - call.failures.last().map_or(call.name, |(at, _)| *at);
+        let began = call.failures.last().map_or(call.name, |(at, _)| *at);
+        let took = call.ended.saturating_sub(began);
         let is_impatient = (micros(MESSAGE_ATTEMPT_MAX) * 9 / 10..ANSWER_MAX).contains(&took);
         if call.reply.unknown_nodes > 0
             && !is_impatient
