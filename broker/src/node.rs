@@ -236,9 +236,7 @@ impl Node {
         let fences = self.control_plane.within(|| started.run(&background, &all));
         spawn_gateway_tasks(&background, &all, &config, &gateway, fences);
         spawn_counting_tasks(&background, &all, &exporter, &operator);
-        if let Some(spans) = self.spans {
-            background.spawn(spans.run(all.clone()));
-        }
+        self.spans.into_iter().for_each(|spans| drop(background.spawn(spans.run(all.clone()))));
         let callers = self.callers;
         let edge_calls = edge_calls(&config, &gateway, &callers, &calls);
         let edge =

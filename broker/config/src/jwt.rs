@@ -23,7 +23,7 @@ pub struct JwtSettings {
     pub keys: KeySource,
     pub rules: Rules,
     /// For a deployment: the last valid keys in the file, which apply while that is invalid.
-    pub kept_keys: Option<KeySet>,
+    pub kept_keys: Option<Box<KeySet>>,
 }
 
 /// The location of an issuer's keys.
@@ -134,7 +134,7 @@ impl RawJwt {
         let keys = self.keys(place, fence, &rules.algorithms, findings)?;
         let kept_keys = match (&keys, fence) {
             (KeySource::File(file, format), Fence::Deployed { .. }) => {
-                read_keys(file, *format).ok()
+                read_keys(file, *format).ok().map(Box::new)
             }
             _ => None,
         };

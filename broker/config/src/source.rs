@@ -118,7 +118,7 @@ pub(super) fn read_tree<T: DeserializeOwned>(
     let written =
         |steps: &[String]| Some(locations.as_ref()?.written(text, &key_of(steps))?.to_owned());
     let parsed = deserialize(tree, &[], CONVERSIONS_MAX, written, |key, rule| {
-        report(Fault::new(key, rule))
+        report(Fault::new(key, rule));
     })?;
     Some((parsed.value, parsed.tree))
 }

@@ -75,17 +75,7 @@ impl ControlService for Service {
                 Method::ReadIndex => {
                     Ok(self.leadership.read_index().await.map_err(asked)?.encode_to_vec().into())
                 }
-                Method::Beat => {
-                    let beat = wire::BeatRequest::decode(request).map_err(mistaken)?;
-                    let run = NodeRun { node: NodeId(beat.node), incarnation: beat.incarnation };
-                    let answer = self.leadership.answer_beat(beat).await;
-                    let answer =
-                        answer.ok_or_else(|| refusal(NOT_LEADER, "this node is not the leader"))?;
-                    if answer.is_current {
-                        self.peer_versions.on_beat(run, from.versions);
-                    }
-                    Ok(answer.encode_to_vec().into())
-                }
+                Method::Beat => self.answer_beat(&from, request).await,
                 Method::Discover => Ok(self.discover()),
                 Method::Admit => {
                     let request = AdmitRequest::from_bytes(request).map_err(mistaken)?;
@@ -122,6 +112,17 @@ impl ControlService for Service {
 }
 
 impl Service {
+    async fn answer_beat(&self, from: &PeerIdentity, request: Bytes) -> Result<Bytes, Refusal> {
+        let beat = wire::BeatRequest::decode(request).map_err(mistaken)?;
+        let run = NodeRun { node: NodeId(beat.node), incarnation: beat.incarnation };
+        let answer = self.leadership.answer_beat(beat).await;
+        let answer = answer.ok_or_else(|| refusal(NOT_LEADER, "this node is not the leader"))?;
+        if answer.is_current {
+            self.peer_versions.on_beat(run, from.versions);
+        }
+        Ok(answer.encode_to_vec().into())
+    }
+
     /// Removes the raft ID from the beginning of a request, and checks that it is ours.
     fn ours(&self, mut request: Bytes) -> Result<Bytes, Refusal> {
         let raft_id = request.split_off(8.min(request.len()));

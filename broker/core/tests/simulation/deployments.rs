@@ -151,7 +151,7 @@ impl Cluster {
         let mut replica = Directory::default();
         let mut applied = 0;
         if self.chance.one_in(2) {
-            replica = Directory::restore(self.truth.header()).unwrap();
+            replica = Directory::restore(self.truth.header()).expect("it is valid");
             replica.restore_deployments(self.truth.deployments().clone());
             applied = self.log.len();
             self.note("snapshot");
@@ -175,10 +175,10 @@ impl Cluster {
     }
 
     fn begin_call(&mut self, run: NodeRun) {
-        let api = self.chance.pick(&APIS).unwrap();
+        let api = self.chance.pick(&APIS).expect("it exists");
         // One API ends often.
         let stages = if api == APIS[0] { &STAGES[..] } else { &STAGES[..1] };
-        let stage = self.chance.pick(stages).unwrap();
+        let stage = self.chance.pick(stages).expect("it exists");
         let all = self.truth.deployments();
         let kind = if self.chance.one_in(8) {
             Kind::Removal(
@@ -206,7 +206,7 @@ impl Cluster {
         let source =
             match all.stage(api, stage).map(|stage| (stage.previous(), self.chance.one_in(3))) {
                 Some((Some(previous), true)) => Source::Stored(previous),
-                _ => Source::New(self.chance.pick(&self.documents).unwrap()),
+                _ => Source::New(self.chance.pick(&self.documents).expect("it exists")),
             };
         let index = self.requests.len();
         let deploy = Deploy {
@@ -251,7 +251,13 @@ impl Cluster {
         match &command {
             Command::ChangeDeployments { change, .. } if applied == Applied::Updated => {
                 if let Action::Remove(stage) = &change.action {
-                    assert!(before.stage(&change.api, stage).unwrap().closing_since.is_some());
+                    assert!(
+                        before
+                            .stage(&change.api, stage)
+                            .expect("it exists")
+                            .closing_since
+                            .is_some()
+                    );
                 }
                 self.check_change(change);
             }

@@ -37,7 +37,7 @@ pub enum DeployError {
     #[error(transparent)]
     Rejected(#[from] Rejection),
     #[error(
-        "api_id: a file of node {0} defines this API: to replace the file, deploy with behind_file"
+        "api_id: a file of node {0} defines this API: to replace the file, deploy with behind_file (--behind-file)"
     )]
     DefinedByFile(NodeId),
     #[error("force: is required, because {}", .0.join(", and "))]

@@ -55,7 +55,10 @@ pub(super) enum TokenRefused {
 impl JwtAuthorizer {
     pub(super) fn new(settings: &JwtAuthorizerSettings, clients: &Clients) -> JwtAuthorizer {
         JwtAuthorizer {
-            keys: clients.key_sets().of(&settings.jwt.keys).keeping(settings.jwt.kept_keys.clone()),
+            keys: clients
+                .key_sets()
+                .of(&settings.jwt.keys)
+                .keeping(settings.jwt.kept_keys.as_deref().cloned()),
             settings: settings.clone(),
         }
     }

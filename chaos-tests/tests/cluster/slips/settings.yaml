@@ -22,6 +22,7 @@ samples:
     account: {}
     api_files: [more.yaml]
     default_api: a
+    deployed_apis: { b: { backends: ["http://a.test"], functions: [f], aws_services: [sqs] } }
   - edge:
       listen: "127.0.0.1:0"
       balance: {}
