@@ -3,6 +3,7 @@
 use super::Findings;
 use super::connections::{is_banned, may_overflow};
 use super::facts::{CallFacts, Connection, Facts};
+use crate::swarm::config::SMALL_QUEUE;
 use crate::swarm::history::{
     Effect, Event, Failure, NEVER, Operation, SECOND, Seen, TIMEOUT, Target, Time, micros,
 };
@@ -145,13 +146,24 @@ fn may_refuse(facts: &Facts<'_>, connection: &Connection<'_>, failure: &Failure,
         "503"
             if connection.opened > at
                 && may_overflow(facts, connection, at)
-                && !connection.invocations.is_empty() =>
+                && is_flooded(facts, connection, at) =>
         {
             true
         }
         "500" | "502" | "503" if facts.causes.has(Effect::BackendFails, began, at) => true,
         _ => failure.is_temporary() && may_be_unavailable(facts, began, at),
     }
+}
+
+/// Whether more messages than a small queue holds may have reached a client during its handshake.
+fn is_flooded(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
+    let calls = facts.calls.range(..at).map(|(_, call)| call);
+    let messages = calls.filter(|call| {
+        matches!(call.operation, Operation::Send { .. })
+            && call.ended > connection.name
+            && connection.membership.is_possible(&call.target, connection.name, at)
+    });
+    connection.disconnected() != NEVER || messages.count() >= SMALL_QUEUE
 }
 
 /// The time by which a block has ended.

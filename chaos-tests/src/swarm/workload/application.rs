@@ -2,6 +2,7 @@
 //! about the same client and group.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -42,6 +43,9 @@ impl Application {
             let pause = sleep(self.chance.around(pause * calls));
             if shared.rest.run_until_cancelled(pause).await.is_none() {
                 return;
+            }
+            if shared.is_calm.load(Ordering::SeqCst) {
+                continue;
             }
             // While the chosen client has no connection, the calls go to an earlier one.
             let number = self.chance.below(shared.clients.len() as u64) as usize;

@@ -17,6 +17,7 @@ mod watcher;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -75,6 +76,8 @@ struct Shared {
     /// The IDs that `$connect` has reported.
     ids: Mutex<BTreeMap<Time, String>>,
     backend_fails: AtomicBool,
+    /// Backends wait until the clients have recovered.
+    is_calm: AtomicBool,
     /// Clients and backends begin nothing new.
     rest: CancellationToken,
     leave: CancellationToken,
@@ -102,6 +105,7 @@ impl Workload {
             clients: (0..plan.clients).map(|_| Mutex::default()).collect(),
             ids: Mutex::default(),
             backend_fails: AtomicBool::new(false),
+            is_calm: AtomicBool::new(false),
             rest: CancellationToken::new(),
             leave: CancellationToken::new(),
             plan,
@@ -176,7 +180,14 @@ impl Workload {
                 self.history().record(Event::Broken(text));
             }
         };
-        stream::iter(0..self.shared.plan.clients).for_each_concurrent(32, probe).await;
+        let mut probes =
+            pin!(stream::iter(0..self.shared.plan.clients).for_each_concurrent(32, probe));
+        if timeout(PATIENCE / 3, &mut probes).await.is_err() {
+            // On a saturated machine, backends end connections faster than these get their copies.
+            self.shared.is_calm.store(true, Ordering::SeqCst);
+            probes.await;
+            self.shared.is_calm.store(false, Ordering::SeqCst);
+        }
         self.history().record(Event::Recovered);
     }
 
