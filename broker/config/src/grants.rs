@@ -75,6 +75,10 @@ impl Grants {
                 let rule = "is empty, so deployments could read the nodes' own keys: name a folder";
                 findings.error(Fault::new(format!("{apis}.secrets_folder"), rule));
             }
+            if grant.secrets_folder.as_ref().is_some_and(|folder| !folder.is_dir()) {
+                let rule = "is no folder, so deployments find no secrets";
+                findings.warn(Fault::new(format!("{apis}.secrets_folder"), rule));
+            }
             grant.check(&|key, rule| findings.error(Fault::new(format!("{apis}.{key}"), rule)));
             grants.push(Arc::new(grant));
         }

@@ -15,6 +15,8 @@ use crate::findings::{ConfigErrors, Findings, Scope};
 use crate::source::{self, Texts};
 use crate::{definitions, schema, yaml};
 
+/// An export nests a document further, and must stay within the limits of the parsers.
+const DEPTH_MAX: usize = 56;
 const ROUTES_MAX: usize = 300;
 const MODEL_PATTERNS_MAX: usize = 500;
 /// Each of these may compile to 128 KiB.
@@ -214,6 +216,9 @@ fn tree_of(id: &str, text: &str) -> Result<Value, Fault> {
             Document::BYTES_MAX
         ));
     }
+    if depth_of(&tree) > DEPTH_MAX {
+        return fault(format!("has more than {DEPTH_MAX} levels of sections and lists"));
+    }
     if tree["apis"].get(id).is_none() {
         let rule = "is missing: the document must be an API file with the API of api_id";
         return Err(Fault::new(format!("apis.{id}"), rule));
@@ -249,9 +254,16 @@ fn check_forms(key: &str, part: &Value, value: &Value, findings: &Scope<'_>) {
     }
 }
 
+fn depth_of(value: &Value) -> usize {
+    children(value).map(|inner| 1 + depth_of(inner)).max().unwrap_or_default()
+}
+
+fn children(value: &Value) -> impl Iterator<Item = &Value> {
+    members(value).map(|(_, inner)| inner).chain(value.as_array().into_iter().flatten())
+}
+
 fn patterns_in(schema: &Value) -> usize {
     let own =
         usize::from(schema["pattern"].is_string()) + members(&schema["patternProperties"]).count();
-    let items = schema.as_array().into_iter().flatten();
-    own + members(schema).map(|(_, inner)| inner).chain(items).map(patterns_in).sum::<usize>()
+    own + children(schema).map(patterns_in).sum::<usize>()
 }

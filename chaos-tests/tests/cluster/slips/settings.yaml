@@ -161,6 +161,7 @@ silent:
     - unknown .data_dir
     - unknown .access_log_settings.destination
     - unknown .aws.region
+    - unknown .functions[]
   A constant is a valid expression, which leads to $default:
     - unknown _selection_expression
   Each word can be the name of a module:
