@@ -996,8 +996,12 @@ type NodeStatus struct {
 	DefiningFiles map[string]string `protobuf:"bytes,35,rep,name=defining_files,json=definingFiles,proto3" json:"defining_files,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The APIs that it serves from an earlier version of their file, because it rejects the current one.
 	OutdatedApiIds []string `protobuf:"bytes,36,rep,name=outdated_api_ids,json=outdatedApiIds,proto3" json:"outdated_api_ids,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Identifies the documents of all deployed stages, also between cells. Empty if there are none.
+	DeploymentsDigest string `protobuf:"bytes,37,opt,name=deployments_digest,json=deploymentsDigest,proto3" json:"deployments_digest,omitempty"`
+	// At most 100.
+	DeploymentProblems []*DeploymentProblem `protobuf:"bytes,38,rep,name=deployment_problems,json=deploymentProblems,proto3" json:"deployment_problems,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *NodeStatus) Reset() {
@@ -1282,6 +1286,94 @@ func (x *NodeStatus) GetOutdatedApiIds() []string {
 	return nil
 }
 
+func (x *NodeStatus) GetDeploymentsDigest() string {
+	if x != nil {
+		return x.DeploymentsDigest
+	}
+	return ""
+}
+
+func (x *NodeStatus) GetDeploymentProblems() []*DeploymentProblem {
+	if x != nil {
+		return x.DeploymentProblems
+	}
+	return nil
+}
+
+// A node does not serve a granted API as it was deployed.
+type DeploymentProblem struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty for `export`.
+	ApiId string `protobuf:"bytes,1,opt,name=api_id,json=apiId,proto3" json:"api_id,omitempty"`
+	// Empty if it concerns the whole API.
+	Stage string `protobuf:"bytes,2,opt,name=stage,proto3" json:"stage,omitempty"`
+	// `unserved`: the stage answers 503. `missing`: a grant names the API, but it has no deployment. `secret`: the stage keeps the
+	// last valid content of a file. `hidden`: a file has the same ID. `export`: the node cannot save its export.
+	Kind string `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
+	// For people. It quotes no values.
+	Text          string `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeploymentProblem) Reset() {
+	*x = DeploymentProblem{}
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeploymentProblem) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeploymentProblem) ProtoMessage() {}
+
+func (x *DeploymentProblem) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeploymentProblem.ProtoReflect.Descriptor instead.
+func (*DeploymentProblem) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *DeploymentProblem) GetApiId() string {
+	if x != nil {
+		return x.ApiId
+	}
+	return ""
+}
+
+func (x *DeploymentProblem) GetStage() string {
+	if x != nil {
+		return x.Stage
+	}
+	return ""
+}
+
+func (x *DeploymentProblem) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *DeploymentProblem) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
 // The link from one node to another cell.
 type CellLink struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1311,7 +1403,7 @@ type CellLink struct {
 
 func (x *CellLink) Reset() {
 	*x = CellLink{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[6]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1323,7 +1415,7 @@ func (x *CellLink) String() string {
 func (*CellLink) ProtoMessage() {}
 
 func (x *CellLink) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[6]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1336,7 +1428,7 @@ func (x *CellLink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CellLink.ProtoReflect.Descriptor instead.
 func (*CellLink) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{6}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *CellLink) GetCellId() uint32 {
@@ -1438,7 +1530,7 @@ type CertificateStatus struct {
 
 func (x *CertificateStatus) Reset() {
 	*x = CertificateStatus{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[7]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1450,7 +1542,7 @@ func (x *CertificateStatus) String() string {
 func (*CertificateStatus) ProtoMessage() {}
 
 func (x *CertificateStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[7]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1463,7 +1555,7 @@ func (x *CertificateStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificateStatus.ProtoReflect.Descriptor instead.
 func (*CertificateStatus) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{7}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CertificateStatus) GetSection() string {
@@ -1498,7 +1590,7 @@ type MessageCounts struct {
 
 func (x *MessageCounts) Reset() {
 	*x = MessageCounts{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[8]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1510,7 +1602,7 @@ func (x *MessageCounts) String() string {
 func (*MessageCounts) ProtoMessage() {}
 
 func (x *MessageCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[8]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1523,7 +1615,7 @@ func (x *MessageCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageCounts.ProtoReflect.Descriptor instead.
 func (*MessageCounts) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{8}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *MessageCounts) GetReceived() uint64 {
@@ -1556,7 +1648,7 @@ type Drain struct {
 
 func (x *Drain) Reset() {
 	*x = Drain{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[9]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1660,7 @@ func (x *Drain) String() string {
 func (*Drain) ProtoMessage() {}
 
 func (x *Drain) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[9]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1673,7 @@ func (x *Drain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Drain.ProtoReflect.Descriptor instead.
 func (*Drain) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{9}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Drain) GetPhase() DrainPhase {
@@ -1623,7 +1715,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[10]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1635,7 +1727,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[10]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1648,7 +1740,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{10}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint32 {
@@ -1673,7 +1765,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[11]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1685,7 +1777,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[11]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1698,7 +1790,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{11}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{12}
 }
 
 type RemoveNodeRequest struct {
@@ -1710,7 +1802,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[12]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1722,7 +1814,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[12]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1735,7 +1827,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{12}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint32 {
@@ -1753,7 +1845,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[13]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1765,7 +1857,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[13]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1778,7 +1870,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{13}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{14}
 }
 
 // Filters are combined with AND. Empty filters are ignored.
@@ -1795,7 +1887,7 @@ type ListFailuresRequest struct {
 
 func (x *ListFailuresRequest) Reset() {
 	*x = ListFailuresRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[14]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1807,7 +1899,7 @@ func (x *ListFailuresRequest) String() string {
 func (*ListFailuresRequest) ProtoMessage() {}
 
 func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[14]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1820,7 +1912,7 @@ func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresRequest.ProtoReflect.Descriptor instead.
 func (*ListFailuresRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{14}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListFailuresRequest) GetApiId() string {
@@ -1863,7 +1955,7 @@ type ListFailuresResponse struct {
 
 func (x *ListFailuresResponse) Reset() {
 	*x = ListFailuresResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[15]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1875,7 +1967,7 @@ func (x *ListFailuresResponse) String() string {
 func (*ListFailuresResponse) ProtoMessage() {}
 
 func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[15]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1888,7 +1980,7 @@ func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
 func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{15}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListFailuresResponse) GetFailures() []*Failure {
@@ -1931,7 +2023,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[16]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1943,7 +2035,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[16]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1956,7 +2048,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{16}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Failure) GetApiId() string {
@@ -2049,7 +2141,7 @@ type FailedRequest struct {
 
 func (x *FailedRequest) Reset() {
 	*x = FailedRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[17]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2061,7 +2153,7 @@ func (x *FailedRequest) String() string {
 func (*FailedRequest) ProtoMessage() {}
 
 func (x *FailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[17]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2074,7 +2166,7 @@ func (x *FailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailedRequest.ProtoReflect.Descriptor instead.
 func (*FailedRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{17}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *FailedRequest) GetAtMs() int64 {
@@ -2133,7 +2225,7 @@ type ListGroupsRequest struct {
 
 func (x *ListGroupsRequest) Reset() {
 	*x = ListGroupsRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[18]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2145,7 +2237,7 @@ func (x *ListGroupsRequest) String() string {
 func (*ListGroupsRequest) ProtoMessage() {}
 
 func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[18]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2158,7 +2250,7 @@ func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{18}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListGroupsRequest) GetApiId() string {
@@ -2203,7 +2295,7 @@ type ListGroupsResponse struct {
 
 func (x *ListGroupsResponse) Reset() {
 	*x = ListGroupsResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[19]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2215,7 +2307,7 @@ func (x *ListGroupsResponse) String() string {
 func (*ListGroupsResponse) ProtoMessage() {}
 
 func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[19]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2228,7 +2320,7 @@ func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{19}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListGroupsResponse) GetGroups() []*Group {
@@ -2264,7 +2356,7 @@ type Group struct {
 
 func (x *Group) Reset() {
 	*x = Group{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[20]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2276,7 +2368,7 @@ func (x *Group) String() string {
 func (*Group) ProtoMessage() {}
 
 func (x *Group) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[20]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2289,7 +2381,7 @@ func (x *Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Group.ProtoReflect.Descriptor instead.
 func (*Group) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{20}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Group) GetName() string {
@@ -2324,7 +2416,7 @@ type HistorySize struct {
 
 func (x *HistorySize) Reset() {
 	*x = HistorySize{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[21]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2336,7 +2428,7 @@ func (x *HistorySize) String() string {
 func (*HistorySize) ProtoMessage() {}
 
 func (x *HistorySize) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[21]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2349,7 +2441,7 @@ func (x *HistorySize) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistorySize.ProtoReflect.Descriptor instead.
 func (*HistorySize) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{21}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *HistorySize) GetMessages() uint64 {
@@ -2391,7 +2483,7 @@ type CreateClientTokenRequest struct {
 
 func (x *CreateClientTokenRequest) Reset() {
 	*x = CreateClientTokenRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[22]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2403,7 +2495,7 @@ func (x *CreateClientTokenRequest) String() string {
 func (*CreateClientTokenRequest) ProtoMessage() {}
 
 func (x *CreateClientTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[22]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2416,7 +2508,7 @@ func (x *CreateClientTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateClientTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateClientTokenRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{22}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CreateClientTokenRequest) GetApiId() string {
@@ -2463,7 +2555,7 @@ type CreateClientTokenResponse struct {
 
 func (x *CreateClientTokenResponse) Reset() {
 	*x = CreateClientTokenResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[23]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2475,7 +2567,7 @@ func (x *CreateClientTokenResponse) String() string {
 func (*CreateClientTokenResponse) ProtoMessage() {}
 
 func (x *CreateClientTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[23]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2488,7 +2580,7 @@ func (x *CreateClientTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateClientTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateClientTokenResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{23}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *CreateClientTokenResponse) GetToken() string {
@@ -2515,7 +2607,7 @@ type ListBusiestRequest struct {
 
 func (x *ListBusiestRequest) Reset() {
 	*x = ListBusiestRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[24]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2527,7 +2619,7 @@ func (x *ListBusiestRequest) String() string {
 func (*ListBusiestRequest) ProtoMessage() {}
 
 func (x *ListBusiestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[24]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2540,7 +2632,7 @@ func (x *ListBusiestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBusiestRequest.ProtoReflect.Descriptor instead.
 func (*ListBusiestRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{24}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListBusiestRequest) GetKind() BusiestKind {
@@ -2590,7 +2682,7 @@ type ListBusiestResponse struct {
 
 func (x *ListBusiestResponse) Reset() {
 	*x = ListBusiestResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[25]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2602,7 +2694,7 @@ func (x *ListBusiestResponse) String() string {
 func (*ListBusiestResponse) ProtoMessage() {}
 
 func (x *ListBusiestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[25]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2615,7 +2707,7 @@ func (x *ListBusiestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBusiestResponse.ProtoReflect.Descriptor instead.
 func (*ListBusiestResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{25}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListBusiestResponse) GetRows() []*Busy {
@@ -2663,7 +2755,7 @@ type Busy struct {
 
 func (x *Busy) Reset() {
 	*x = Busy{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[26]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2675,7 +2767,7 @@ func (x *Busy) String() string {
 func (*Busy) ProtoMessage() {}
 
 func (x *Busy) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[26]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2688,7 +2780,7 @@ func (x *Busy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Busy.ProtoReflect.Descriptor instead.
 func (*Busy) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{26}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Busy) GetApiId() string {
@@ -2790,7 +2882,7 @@ type ListApisRequest struct {
 
 func (x *ListApisRequest) Reset() {
 	*x = ListApisRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[27]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2802,7 +2894,7 @@ func (x *ListApisRequest) String() string {
 func (*ListApisRequest) ProtoMessage() {}
 
 func (x *ListApisRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[27]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2815,7 +2907,7 @@ func (x *ListApisRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApisRequest.ProtoReflect.Descriptor instead.
 func (*ListApisRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{27}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{28}
 }
 
 type ListApisResponse struct {
@@ -2829,7 +2921,7 @@ type ListApisResponse struct {
 
 func (x *ListApisResponse) Reset() {
 	*x = ListApisResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[28]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2841,7 +2933,7 @@ func (x *ListApisResponse) String() string {
 func (*ListApisResponse) ProtoMessage() {}
 
 func (x *ListApisResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[28]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2854,7 +2946,7 @@ func (x *ListApisResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApisResponse.ProtoReflect.Descriptor instead.
 func (*ListApisResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{28}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListApisResponse) GetApis() []*ApiSummary {
@@ -2883,7 +2975,7 @@ type ApiSummary struct {
 
 func (x *ApiSummary) Reset() {
 	*x = ApiSummary{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[29]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2895,7 +2987,7 @@ func (x *ApiSummary) String() string {
 func (*ApiSummary) ProtoMessage() {}
 
 func (x *ApiSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[29]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2908,7 +3000,7 @@ func (x *ApiSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApiSummary.ProtoReflect.Descriptor instead.
 func (*ApiSummary) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{29}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ApiSummary) GetApiId() string {
@@ -2956,7 +3048,7 @@ type StageSummary struct {
 
 func (x *StageSummary) Reset() {
 	*x = StageSummary{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[30]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2968,7 +3060,7 @@ func (x *StageSummary) String() string {
 func (*StageSummary) ProtoMessage() {}
 
 func (x *StageSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[30]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2981,7 +3073,7 @@ func (x *StageSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageSummary.ProtoReflect.Descriptor instead.
 func (*StageSummary) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{30}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StageSummary) GetName() string {
@@ -3039,7 +3131,7 @@ type RouteSummary struct {
 
 func (x *RouteSummary) Reset() {
 	*x = RouteSummary{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[31]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3051,7 +3143,7 @@ func (x *RouteSummary) String() string {
 func (*RouteSummary) ProtoMessage() {}
 
 func (x *RouteSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[31]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3064,7 +3156,7 @@ func (x *RouteSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteSummary.ProtoReflect.Descriptor instead.
 func (*RouteSummary) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{31}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RouteSummary) GetKey() string {
@@ -3132,7 +3224,7 @@ type GetDiagnosticsRequest struct {
 
 func (x *GetDiagnosticsRequest) Reset() {
 	*x = GetDiagnosticsRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3144,7 +3236,7 @@ func (x *GetDiagnosticsRequest) String() string {
 func (*GetDiagnosticsRequest) ProtoMessage() {}
 
 func (x *GetDiagnosticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3157,7 +3249,7 @@ func (x *GetDiagnosticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDiagnosticsRequest.ProtoReflect.Descriptor instead.
 func (*GetDiagnosticsRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{32}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *GetDiagnosticsRequest) GetNodeId() uint32 {
@@ -3179,7 +3271,7 @@ type GetDiagnosticsResponse struct {
 
 func (x *GetDiagnosticsResponse) Reset() {
 	*x = GetDiagnosticsResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3191,7 +3283,7 @@ func (x *GetDiagnosticsResponse) String() string {
 func (*GetDiagnosticsResponse) ProtoMessage() {}
 
 func (x *GetDiagnosticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3204,7 +3296,7 @@ func (x *GetDiagnosticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDiagnosticsResponse.ProtoReflect.Descriptor instead.
 func (*GetDiagnosticsResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{33}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *GetDiagnosticsResponse) GetFiles() map[string]string {
@@ -3232,7 +3324,7 @@ type TailRequest struct {
 
 func (x *TailRequest) Reset() {
 	*x = TailRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3244,7 +3336,7 @@ func (x *TailRequest) String() string {
 func (*TailRequest) ProtoMessage() {}
 
 func (x *TailRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3257,7 +3349,7 @@ func (x *TailRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TailRequest.ProtoReflect.Descriptor instead.
 func (*TailRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{34}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TailRequest) GetConnectionId() string {
@@ -3309,7 +3401,7 @@ type TailResponse struct {
 
 func (x *TailResponse) Reset() {
 	*x = TailResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[35]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3321,7 +3413,7 @@ func (x *TailResponse) String() string {
 func (*TailResponse) ProtoMessage() {}
 
 func (x *TailResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[35]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3334,7 +3426,7 @@ func (x *TailResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TailResponse.ProtoReflect.Descriptor instead.
 func (*TailResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{35}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TailResponse) GetAtMs() int64 {
@@ -3465,7 +3557,7 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\vincarnation\x18\x02 \x01(\rR\vincarnation\x12,\n" +
 	"\x05state\x18\x03 \x01(\x0e2\x16.posthorn.v1.NodeStateR\x05state\x12 \n" +
 	"\vconnections\x18\x04 \x01(\x04R\vconnections\x12\x18\n" +
-	"\aaddress\x18\x05 \x01(\tR\aaddress\"\x9c\x0e\n" +
+	"\aaddress\x18\x05 \x01(\tR\aaddress\"\x9c\x0f\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\rR\x06nodeId\x12\x18\n" +
@@ -3507,7 +3599,9 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"cell_links\x18\" \x03(\v2\x15.posthorn.v1.CellLinkR\tcellLinks\x12Q\n" +
 	"\x0edefining_files\x18# \x03(\v2*.posthorn.v1.NodeStatus.DefiningFilesEntryR\rdefiningFiles\x12(\n" +
-	"\x10outdated_api_ids\x18$ \x03(\tR\x0eoutdatedApiIds\x1a=\n" +
+	"\x10outdated_api_ids\x18$ \x03(\tR\x0eoutdatedApiIds\x12-\n" +
+	"\x12deployments_digest\x18% \x01(\tR\x11deploymentsDigest\x12O\n" +
+	"\x13deployment_problems\x18& \x03(\v2\x1e.posthorn.v1.DeploymentProblemR\x12deploymentProblems\x1a=\n" +
 	"\x0fApiDigestsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a@\n" +
@@ -3523,7 +3617,12 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x0f_snapshot_indexB\b\n" +
 	"\x06_drainB\n" +
 	"\n" +
-	"\b_cell_id\"\x98\x03\n" +
+	"\b_cell_id\"h\n" +
+	"\x11DeploymentProblem\x12\x15\n" +
+	"\x06api_id\x18\x01 \x01(\tR\x05apiId\x12\x14\n" +
+	"\x05stage\x18\x02 \x01(\tR\x05stage\x12\x12\n" +
+	"\x04kind\x18\x03 \x01(\tR\x04kind\x12\x12\n" +
+	"\x04text\x18\x04 \x01(\tR\x04text\"\x98\x03\n" +
 	"\bCellLink\x12\x17\n" +
 	"\acell_id\x18\x01 \x01(\rR\x06cellId\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x120\n" +
@@ -3804,7 +3903,7 @@ func file_posthorn_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_posthorn_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_posthorn_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_posthorn_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_posthorn_v1_admin_service_proto_goTypes = []any{
 	(NodeState)(0),                    // 0: posthorn.v1.NodeState
 	(CellLinkState)(0),                // 1: posthorn.v1.CellLinkState
@@ -3819,39 +3918,40 @@ var file_posthorn_v1_admin_service_proto_goTypes = []any{
 	(*RaftMember)(nil),                // 10: posthorn.v1.RaftMember
 	(*Run)(nil),                       // 11: posthorn.v1.Run
 	(*NodeStatus)(nil),                // 12: posthorn.v1.NodeStatus
-	(*CellLink)(nil),                  // 13: posthorn.v1.CellLink
-	(*CertificateStatus)(nil),         // 14: posthorn.v1.CertificateStatus
-	(*MessageCounts)(nil),             // 15: posthorn.v1.MessageCounts
-	(*Drain)(nil),                     // 16: posthorn.v1.Drain
-	(*DrainNodeRequest)(nil),          // 17: posthorn.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),         // 18: posthorn.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),         // 19: posthorn.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 20: posthorn.v1.RemoveNodeResponse
-	(*ListFailuresRequest)(nil),       // 21: posthorn.v1.ListFailuresRequest
-	(*ListFailuresResponse)(nil),      // 22: posthorn.v1.ListFailuresResponse
-	(*Failure)(nil),                   // 23: posthorn.v1.Failure
-	(*FailedRequest)(nil),             // 24: posthorn.v1.FailedRequest
-	(*ListGroupsRequest)(nil),         // 25: posthorn.v1.ListGroupsRequest
-	(*ListGroupsResponse)(nil),        // 26: posthorn.v1.ListGroupsResponse
-	(*Group)(nil),                     // 27: posthorn.v1.Group
-	(*HistorySize)(nil),               // 28: posthorn.v1.HistorySize
-	(*CreateClientTokenRequest)(nil),  // 29: posthorn.v1.CreateClientTokenRequest
-	(*CreateClientTokenResponse)(nil), // 30: posthorn.v1.CreateClientTokenResponse
-	(*ListBusiestRequest)(nil),        // 31: posthorn.v1.ListBusiestRequest
-	(*ListBusiestResponse)(nil),       // 32: posthorn.v1.ListBusiestResponse
-	(*Busy)(nil),                      // 33: posthorn.v1.Busy
-	(*ListApisRequest)(nil),           // 34: posthorn.v1.ListApisRequest
-	(*ListApisResponse)(nil),          // 35: posthorn.v1.ListApisResponse
-	(*ApiSummary)(nil),                // 36: posthorn.v1.ApiSummary
-	(*StageSummary)(nil),              // 37: posthorn.v1.StageSummary
-	(*RouteSummary)(nil),              // 38: posthorn.v1.RouteSummary
-	(*GetDiagnosticsRequest)(nil),     // 39: posthorn.v1.GetDiagnosticsRequest
-	(*GetDiagnosticsResponse)(nil),    // 40: posthorn.v1.GetDiagnosticsResponse
-	(*TailRequest)(nil),               // 41: posthorn.v1.TailRequest
-	(*TailResponse)(nil),              // 42: posthorn.v1.TailResponse
-	nil,                               // 43: posthorn.v1.NodeStatus.ApiDigestsEntry
-	nil,                               // 44: posthorn.v1.NodeStatus.DefiningFilesEntry
-	nil,                               // 45: posthorn.v1.GetDiagnosticsResponse.FilesEntry
+	(*DeploymentProblem)(nil),         // 13: posthorn.v1.DeploymentProblem
+	(*CellLink)(nil),                  // 14: posthorn.v1.CellLink
+	(*CertificateStatus)(nil),         // 15: posthorn.v1.CertificateStatus
+	(*MessageCounts)(nil),             // 16: posthorn.v1.MessageCounts
+	(*Drain)(nil),                     // 17: posthorn.v1.Drain
+	(*DrainNodeRequest)(nil),          // 18: posthorn.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),         // 19: posthorn.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),         // 20: posthorn.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 21: posthorn.v1.RemoveNodeResponse
+	(*ListFailuresRequest)(nil),       // 22: posthorn.v1.ListFailuresRequest
+	(*ListFailuresResponse)(nil),      // 23: posthorn.v1.ListFailuresResponse
+	(*Failure)(nil),                   // 24: posthorn.v1.Failure
+	(*FailedRequest)(nil),             // 25: posthorn.v1.FailedRequest
+	(*ListGroupsRequest)(nil),         // 26: posthorn.v1.ListGroupsRequest
+	(*ListGroupsResponse)(nil),        // 27: posthorn.v1.ListGroupsResponse
+	(*Group)(nil),                     // 28: posthorn.v1.Group
+	(*HistorySize)(nil),               // 29: posthorn.v1.HistorySize
+	(*CreateClientTokenRequest)(nil),  // 30: posthorn.v1.CreateClientTokenRequest
+	(*CreateClientTokenResponse)(nil), // 31: posthorn.v1.CreateClientTokenResponse
+	(*ListBusiestRequest)(nil),        // 32: posthorn.v1.ListBusiestRequest
+	(*ListBusiestResponse)(nil),       // 33: posthorn.v1.ListBusiestResponse
+	(*Busy)(nil),                      // 34: posthorn.v1.Busy
+	(*ListApisRequest)(nil),           // 35: posthorn.v1.ListApisRequest
+	(*ListApisResponse)(nil),          // 36: posthorn.v1.ListApisResponse
+	(*ApiSummary)(nil),                // 37: posthorn.v1.ApiSummary
+	(*StageSummary)(nil),              // 38: posthorn.v1.StageSummary
+	(*RouteSummary)(nil),              // 39: posthorn.v1.RouteSummary
+	(*GetDiagnosticsRequest)(nil),     // 40: posthorn.v1.GetDiagnosticsRequest
+	(*GetDiagnosticsResponse)(nil),    // 41: posthorn.v1.GetDiagnosticsResponse
+	(*TailRequest)(nil),               // 42: posthorn.v1.TailRequest
+	(*TailResponse)(nil),              // 43: posthorn.v1.TailResponse
+	nil,                               // 44: posthorn.v1.NodeStatus.ApiDigestsEntry
+	nil,                               // 45: posthorn.v1.NodeStatus.DefiningFilesEntry
+	nil,                               // 46: posthorn.v1.GetDiagnosticsResponse.FilesEntry
 }
 var file_posthorn_v1_admin_service_proto_depIdxs = []int32{
 	9,  // 0: posthorn.v1.GetClusterResponse.cluster:type_name -> posthorn.v1.Cluster
@@ -3860,52 +3960,53 @@ var file_posthorn_v1_admin_service_proto_depIdxs = []int32{
 	12, // 3: posthorn.v1.Cluster.nodes:type_name -> posthorn.v1.NodeStatus
 	0,  // 4: posthorn.v1.Run.state:type_name -> posthorn.v1.NodeState
 	0,  // 5: posthorn.v1.NodeStatus.state:type_name -> posthorn.v1.NodeState
-	16, // 6: posthorn.v1.NodeStatus.drain:type_name -> posthorn.v1.Drain
-	15, // 7: posthorn.v1.NodeStatus.recent_messages:type_name -> posthorn.v1.MessageCounts
-	43, // 8: posthorn.v1.NodeStatus.api_digests:type_name -> posthorn.v1.NodeStatus.ApiDigestsEntry
-	14, // 9: posthorn.v1.NodeStatus.certificates:type_name -> posthorn.v1.CertificateStatus
-	13, // 10: posthorn.v1.NodeStatus.cell_links:type_name -> posthorn.v1.CellLink
-	44, // 11: posthorn.v1.NodeStatus.defining_files:type_name -> posthorn.v1.NodeStatus.DefiningFilesEntry
-	1,  // 12: posthorn.v1.CellLink.state:type_name -> posthorn.v1.CellLinkState
-	2,  // 13: posthorn.v1.Drain.phase:type_name -> posthorn.v1.DrainPhase
-	23, // 14: posthorn.v1.ListFailuresResponse.failures:type_name -> posthorn.v1.Failure
-	3,  // 15: posthorn.v1.Failure.reason:type_name -> posthorn.v1.FailureReason
-	24, // 16: posthorn.v1.Failure.requests:type_name -> posthorn.v1.FailedRequest
-	27, // 17: posthorn.v1.ListGroupsResponse.groups:type_name -> posthorn.v1.Group
-	28, // 18: posthorn.v1.Group.history:type_name -> posthorn.v1.HistorySize
-	4,  // 19: posthorn.v1.ListBusiestRequest.kind:type_name -> posthorn.v1.BusiestKind
-	5,  // 20: posthorn.v1.ListBusiestRequest.order:type_name -> posthorn.v1.BusiestOrder
-	33, // 21: posthorn.v1.ListBusiestResponse.rows:type_name -> posthorn.v1.Busy
-	36, // 22: posthorn.v1.ListApisResponse.apis:type_name -> posthorn.v1.ApiSummary
-	37, // 23: posthorn.v1.ApiSummary.stages:type_name -> posthorn.v1.StageSummary
-	38, // 24: posthorn.v1.StageSummary.routes:type_name -> posthorn.v1.RouteSummary
-	45, // 25: posthorn.v1.GetDiagnosticsResponse.files:type_name -> posthorn.v1.GetDiagnosticsResponse.FilesEntry
-	6,  // 26: posthorn.v1.TailResponse.event:type_name -> posthorn.v1.TailEvent
-	7,  // 27: posthorn.v1.AdminService.GetCluster:input_type -> posthorn.v1.GetClusterRequest
-	17, // 28: posthorn.v1.AdminService.DrainNode:input_type -> posthorn.v1.DrainNodeRequest
-	19, // 29: posthorn.v1.AdminService.RemoveNode:input_type -> posthorn.v1.RemoveNodeRequest
-	41, // 30: posthorn.v1.AdminService.Tail:input_type -> posthorn.v1.TailRequest
-	21, // 31: posthorn.v1.AdminService.ListFailures:input_type -> posthorn.v1.ListFailuresRequest
-	25, // 32: posthorn.v1.AdminService.ListGroups:input_type -> posthorn.v1.ListGroupsRequest
-	29, // 33: posthorn.v1.AdminService.CreateClientToken:input_type -> posthorn.v1.CreateClientTokenRequest
-	31, // 34: posthorn.v1.AdminService.ListBusiest:input_type -> posthorn.v1.ListBusiestRequest
-	34, // 35: posthorn.v1.AdminService.ListApis:input_type -> posthorn.v1.ListApisRequest
-	39, // 36: posthorn.v1.AdminService.GetDiagnostics:input_type -> posthorn.v1.GetDiagnosticsRequest
-	8,  // 37: posthorn.v1.AdminService.GetCluster:output_type -> posthorn.v1.GetClusterResponse
-	18, // 38: posthorn.v1.AdminService.DrainNode:output_type -> posthorn.v1.DrainNodeResponse
-	20, // 39: posthorn.v1.AdminService.RemoveNode:output_type -> posthorn.v1.RemoveNodeResponse
-	42, // 40: posthorn.v1.AdminService.Tail:output_type -> posthorn.v1.TailResponse
-	22, // 41: posthorn.v1.AdminService.ListFailures:output_type -> posthorn.v1.ListFailuresResponse
-	26, // 42: posthorn.v1.AdminService.ListGroups:output_type -> posthorn.v1.ListGroupsResponse
-	30, // 43: posthorn.v1.AdminService.CreateClientToken:output_type -> posthorn.v1.CreateClientTokenResponse
-	32, // 44: posthorn.v1.AdminService.ListBusiest:output_type -> posthorn.v1.ListBusiestResponse
-	35, // 45: posthorn.v1.AdminService.ListApis:output_type -> posthorn.v1.ListApisResponse
-	40, // 46: posthorn.v1.AdminService.GetDiagnostics:output_type -> posthorn.v1.GetDiagnosticsResponse
-	37, // [37:47] is the sub-list for method output_type
-	27, // [27:37] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	17, // 6: posthorn.v1.NodeStatus.drain:type_name -> posthorn.v1.Drain
+	16, // 7: posthorn.v1.NodeStatus.recent_messages:type_name -> posthorn.v1.MessageCounts
+	44, // 8: posthorn.v1.NodeStatus.api_digests:type_name -> posthorn.v1.NodeStatus.ApiDigestsEntry
+	15, // 9: posthorn.v1.NodeStatus.certificates:type_name -> posthorn.v1.CertificateStatus
+	14, // 10: posthorn.v1.NodeStatus.cell_links:type_name -> posthorn.v1.CellLink
+	45, // 11: posthorn.v1.NodeStatus.defining_files:type_name -> posthorn.v1.NodeStatus.DefiningFilesEntry
+	13, // 12: posthorn.v1.NodeStatus.deployment_problems:type_name -> posthorn.v1.DeploymentProblem
+	1,  // 13: posthorn.v1.CellLink.state:type_name -> posthorn.v1.CellLinkState
+	2,  // 14: posthorn.v1.Drain.phase:type_name -> posthorn.v1.DrainPhase
+	24, // 15: posthorn.v1.ListFailuresResponse.failures:type_name -> posthorn.v1.Failure
+	3,  // 16: posthorn.v1.Failure.reason:type_name -> posthorn.v1.FailureReason
+	25, // 17: posthorn.v1.Failure.requests:type_name -> posthorn.v1.FailedRequest
+	28, // 18: posthorn.v1.ListGroupsResponse.groups:type_name -> posthorn.v1.Group
+	29, // 19: posthorn.v1.Group.history:type_name -> posthorn.v1.HistorySize
+	4,  // 20: posthorn.v1.ListBusiestRequest.kind:type_name -> posthorn.v1.BusiestKind
+	5,  // 21: posthorn.v1.ListBusiestRequest.order:type_name -> posthorn.v1.BusiestOrder
+	34, // 22: posthorn.v1.ListBusiestResponse.rows:type_name -> posthorn.v1.Busy
+	37, // 23: posthorn.v1.ListApisResponse.apis:type_name -> posthorn.v1.ApiSummary
+	38, // 24: posthorn.v1.ApiSummary.stages:type_name -> posthorn.v1.StageSummary
+	39, // 25: posthorn.v1.StageSummary.routes:type_name -> posthorn.v1.RouteSummary
+	46, // 26: posthorn.v1.GetDiagnosticsResponse.files:type_name -> posthorn.v1.GetDiagnosticsResponse.FilesEntry
+	6,  // 27: posthorn.v1.TailResponse.event:type_name -> posthorn.v1.TailEvent
+	7,  // 28: posthorn.v1.AdminService.GetCluster:input_type -> posthorn.v1.GetClusterRequest
+	18, // 29: posthorn.v1.AdminService.DrainNode:input_type -> posthorn.v1.DrainNodeRequest
+	20, // 30: posthorn.v1.AdminService.RemoveNode:input_type -> posthorn.v1.RemoveNodeRequest
+	42, // 31: posthorn.v1.AdminService.Tail:input_type -> posthorn.v1.TailRequest
+	22, // 32: posthorn.v1.AdminService.ListFailures:input_type -> posthorn.v1.ListFailuresRequest
+	26, // 33: posthorn.v1.AdminService.ListGroups:input_type -> posthorn.v1.ListGroupsRequest
+	30, // 34: posthorn.v1.AdminService.CreateClientToken:input_type -> posthorn.v1.CreateClientTokenRequest
+	32, // 35: posthorn.v1.AdminService.ListBusiest:input_type -> posthorn.v1.ListBusiestRequest
+	35, // 36: posthorn.v1.AdminService.ListApis:input_type -> posthorn.v1.ListApisRequest
+	40, // 37: posthorn.v1.AdminService.GetDiagnostics:input_type -> posthorn.v1.GetDiagnosticsRequest
+	8,  // 38: posthorn.v1.AdminService.GetCluster:output_type -> posthorn.v1.GetClusterResponse
+	19, // 39: posthorn.v1.AdminService.DrainNode:output_type -> posthorn.v1.DrainNodeResponse
+	21, // 40: posthorn.v1.AdminService.RemoveNode:output_type -> posthorn.v1.RemoveNodeResponse
+	43, // 41: posthorn.v1.AdminService.Tail:output_type -> posthorn.v1.TailResponse
+	23, // 42: posthorn.v1.AdminService.ListFailures:output_type -> posthorn.v1.ListFailuresResponse
+	27, // 43: posthorn.v1.AdminService.ListGroups:output_type -> posthorn.v1.ListGroupsResponse
+	31, // 44: posthorn.v1.AdminService.CreateClientToken:output_type -> posthorn.v1.CreateClientTokenResponse
+	33, // 45: posthorn.v1.AdminService.ListBusiest:output_type -> posthorn.v1.ListBusiestResponse
+	36, // 46: posthorn.v1.AdminService.ListApis:output_type -> posthorn.v1.ListApisResponse
+	41, // 47: posthorn.v1.AdminService.GetDiagnostics:output_type -> posthorn.v1.GetDiagnosticsResponse
+	38, // [38:48] is the sub-list for method output_type
+	28, // [28:38] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_posthorn_v1_admin_service_proto_init() }
@@ -3915,18 +4016,18 @@ func file_posthorn_v1_admin_service_proto_init() {
 	}
 	file_posthorn_v1_admin_service_proto_msgTypes[2].OneofWrappers = []any{}
 	file_posthorn_v1_admin_service_proto_msgTypes[5].OneofWrappers = []any{}
-	file_posthorn_v1_admin_service_proto_msgTypes[6].OneofWrappers = []any{}
-	file_posthorn_v1_admin_service_proto_msgTypes[16].OneofWrappers = []any{}
+	file_posthorn_v1_admin_service_proto_msgTypes[7].OneofWrappers = []any{}
 	file_posthorn_v1_admin_service_proto_msgTypes[17].OneofWrappers = []any{}
-	file_posthorn_v1_admin_service_proto_msgTypes[31].OneofWrappers = []any{}
-	file_posthorn_v1_admin_service_proto_msgTypes[35].OneofWrappers = []any{}
+	file_posthorn_v1_admin_service_proto_msgTypes[18].OneofWrappers = []any{}
+	file_posthorn_v1_admin_service_proto_msgTypes[32].OneofWrappers = []any{}
+	file_posthorn_v1_admin_service_proto_msgTypes[36].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_posthorn_v1_admin_service_proto_rawDesc), len(file_posthorn_v1_admin_service_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   39,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
