@@ -32,7 +32,9 @@ pub(super) fn of_reason(reason: &str) -> Option<&'static str> {
             "that cell's clients may still be connected, so repeat the command. `posthorn cluster status` shows the links to other cells"
         }
         "OTHER_CELL" => "set --api to a node of that cell",
-        "UNKNOWN_STAGE" => "check --api-id and --stage. `posthorn check` lists the stages",
+        "UNKNOWN_STAGE" => {
+            "check --api-id and --stage. `posthorn check` lists the stages, and `posthorn apis list` the deployed ones"
+        }
         "POSITION_EXPIRED" | "HISTORY_LOST" => "without --after, you get all that is still kept",
         "DRAINING" => "use another node: --api ADDR",
         "OUTCOME_UNKNOWN" => "the request may have succeeded: check before you retry",
@@ -75,8 +77,9 @@ pub(super) fn of_refusal(status: StatusCode) -> Option<&'static str> {
             "a valid credential is required, as a --header or in the URL. `posthorn failures` shows rejected ones"
         }
         StatusCode::FORBIDDEN => {
-            "check that the port is `edge.listen`, that the path belongs to a stage, such as /{api}/{stage} or \
-             /client/hubs/{api}.{stage}, and its `clients`, authorizer, origins and API key. `posthorn failures` shows the cause, also a ban"
+            "`posthorn failures` shows the cause, such as the authorizer, a ban, the origin, the API key or the stage's `clients`. \
+             If not, check that the port is `edge.listen`, and that the path belongs to a stage, such as /{api}/{stage} or \
+             /client/hubs/{api}.{stage}"
         }
         StatusCode::NOT_FOUND => "check that the port is a node's `edge.listen`",
         StatusCode::UPGRADE_REQUIRED => "the WebSocket handshake is invalid: check each --header",
@@ -85,7 +88,7 @@ pub(super) fn of_refusal(status: StatusCode) -> Option<&'static str> {
             "this node accepts no clients now: use another one. Its /readyz shows the cause, or `posthorn cluster status` for a deployed API"
         }
         status if status.is_server_error() => {
-            "the authorizer or the integration of $connect failed"
+            "the authorizer or the integration of $connect failed: `posthorn failures` shows why"
         }
         _ => return None,
     })

@@ -51,11 +51,14 @@ pub(super) async fn connect(arguments: &ConnectArguments) -> Exit {
             return exit;
         }
     };
-    if std::io::stderr().is_terminal() {
-        eprintln!(
+    print::hint(match std::io::stdin().is_terminal() {
+        true => {
             "connected: each line that you type is sent as a message, Ctrl-D closes the connection"
-        );
-    }
+        }
+        false => {
+            "connected until the input ends. To wait for a reply, use (echo MESSAGE; sleep 1) | posthorn connect URL"
+        }
+    });
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     let (mut is_typing, mut is_closed) = (true, false);
     loop {

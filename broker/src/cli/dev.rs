@@ -314,6 +314,8 @@ impl Plan {
         let PlannedNode { id, edge, api, admin, fabric, .. } = node;
         let reloads = if arguments.api_file.is_some() { ",posthorn::reload=info" } else { "" };
         let shared = if *id == 0 && node.is_of_first_cell() { reloads } else { SHARED_WARNINGS };
+        // The terminal is for the functions' output.
+        let audit = if arguments.handler.is_some() { ",audit=off" } else { "" };
         let data_dir = node.file_name();
         // Paths are relative to this file.
         let mut text = format!(
@@ -335,7 +337,7 @@ impl Plan {
              admin: {{ listen: \"{admin}\", allow_anonymous: true, console: true }}\n\
              principals: {{ dev: {{ permissions: ['*/*/*'], hub_keys: [{{ key_file: {HUB_KEY} }}] }} }}\n\
              drain: {{ grace_s: 0, window_s: 1, disconnect_timeout_s: 5 }}\n\
-             log: {{ filter: \"warn,openraft=off,{FAILURES}{shared}\" }}\n"
+             log: {{ filter: \"warn,openraft=off,{FAILURES}{shared}{audit}\" }}\n"
         );
         let lambda_endpoint = self.handler_endpoint.as_ref().or(arguments.lambda_endpoint.as_ref());
         text.push_str(&grant::section(arguments.ip, lambda_endpoint));
@@ -419,6 +421,16 @@ impl Plan {
             1 => "posthorn: the cluster is ready\n".to_owned(),
             cells => format!("posthorn: {cells} cells are ready and linked\n"),
         };
+        let first = &self.cells[0].nodes[0];
+        let deploying = grant::describe(arguments, first.api, &self.folder);
+        // The built-in API does not call the handler, so its addresses would mislead.
+        if arguments.handler.is_some() && arguments.api_file.is_none() && self.cells.len() == 1 {
+            let PlannedNode { edge, admin, .. } = first;
+            return format!(
+                "{text}\n  Console: http://{admin}/console/\n  Clients: ws://{edge}/API/STAGE\n\n  \
+                 {deploying}\n\n  Ctrl-C shuts the cluster down.\n"
+            );
+        }
         let entrances = Entrance::all(apis);
         text.extend(self.cells.iter().map(|cell| cell.describe(entrances.first())));
         let others: Vec<_> = entrances.iter().skip(1).map(|other| &*other.path).collect();
@@ -444,7 +456,6 @@ impl Plan {
             Some(open) => format!("posthorn connect {}", open.url(edge)),
             None => "No stage accepts plain WebSockets without credentials.".to_owned(),
         };
-        let deploying = grant::describe(arguments, nodes[0].api, &self.folder);
         let folder = self.folder.display();
         let hub = banner::hub(apis).and_then(|hub| Some((self.hub_access(*any_edge, &hub)?, hub)));
         let hub = hub.map_or(String::new(), |([connection_string, client_url], hub)| {

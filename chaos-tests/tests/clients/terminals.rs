@@ -1,5 +1,6 @@
 //! The command line in a terminal and in shells.
 
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::tools;
 
@@ -14,6 +15,33 @@ fn terminals_get_colours_unless_no_color_is_set() {
     };
     assert!(said("").starts_with("\x1b[31mposthorn:\x1b[0m cannot reach"), "{:?}", said(""));
     assert!(said("1").starts_with("posthorn: cannot reach"), "{:?}", said("1"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_terminal_must_confirm_the_removal_of_a_stage() {
+    tools::installed("script");
+    let grant = "deployed_apis: { chat: { allow_anonymous: true } }\n";
+    let cluster = Cluster::of(1).apis(grant).start().await;
+    let folder = tempfile::tempdir().unwrap();
+    let api = "apis: { chat: { stages: { dev: {}, prod: {} } } }";
+    std::fs::write(folder.path().join("chat.yaml"), api).unwrap();
+    let run = |arguments: &str, typed: &str| {
+        let command =
+            format!("{} {arguments} --api {}", binary().display(), cluster.node(0).at("api"));
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", r#"echo "$1" | script -qec "$0" /dev/null"#, &command, typed]);
+        let output = shell.current_dir(folder.path()).output().unwrap();
+        (output.status.code(), String::from_utf8(output.stdout).unwrap())
+    };
+    for (arguments, typed, code, said) in [
+        ("deploy chat.yaml --stage dev --stage prod", "", 0, "is live"),
+        ("apis remove chat/dev", "no", 1, "chat/dev was not removed"),
+        ("apis remove chat/dev --yes", "no", 0, "removed chat/dev"),
+        ("apis remove chat/prod", "yes", 0, "the last stage"),
+    ] {
+        let (status, output) = run(arguments, typed);
+        assert!(status == Some(code) && output.contains(said), "{arguments}: {output}");
+    }
 }
 
 #[test]

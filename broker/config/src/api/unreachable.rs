@@ -141,6 +141,8 @@ fn route_keys(written: &RawApi, api: &Api) -> Vec<Fault> {
             "is an ordinary key: remove the backslash"
         } else if key.starts_with('$') || is_hub || api.route_selection_expression.can_give(key) {
             return None;
+        } else if !written.route_selection_expression.contains('$') {
+            "is never selected: route_selection_expression has no variable, such as $request.body.action"
         } else {
             "is never selected: route_selection_expression cannot have this value"
         };

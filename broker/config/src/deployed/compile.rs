@@ -55,7 +55,7 @@ pub fn compile(
     let key = format!("apis.{}", document.api_id());
     let of_api = findings.at(Path::new(""), &key);
     if document.stages().is_empty() {
-        let rule = "is missing: add the stage to the document, with {} if it has no settings";
+        let rule = "is missing: add the stage to the document, with { clients: [plain] } for plain WebSockets";
         of_api.error(Fault::new(format!("stages.{stage}"), rule));
     }
     let grant = config.grants.of(document.api_id());

@@ -148,6 +148,9 @@ pub(in crate::cli) struct RemoveArguments {
     /// The stage, such as chat/dev.
     #[arg(value_name = "API/STAGE")]
     pub(super) stage_path: StagePath,
+    /// Do not ask for a confirmation. Without a terminal, the command never asks.
+    #[arg(long)]
+    pub(super) yes: bool,
     /// Print JSON: `api_id`, `stage`, `closed`, `is_api_removed`.
     #[arg(long)]
     pub(super) json: bool,

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::slice;
 
 use posthorn_base::ids;
-use posthorn_config::deployed::{Export, ExportedStage};
+use posthorn_config::deployed::{Document, Export, ExportedStage};
 use posthorn_proto::v1::deploy_request::Source;
 use serde_json::json;
 
@@ -44,9 +44,17 @@ pub(super) async fn export(arguments: &ExportArguments) -> Result<(), Exit> {
 }
 
 pub(super) async fn restore(arguments: &RestoreArguments) -> Result<(), Exit> {
-    let mut export = Export::read(&arguments.file).map_err(|errors| invalid_file(&errors))?;
+    let file = &arguments.file;
+    let mut export = Export::read(file).map_err(|errors| {
+        // A pipe cannot be read twice.
+        if file.is_file() && Document::all_in(file).is_ok() {
+            let what = format!("{}: is not an export, but an API's file", file.display());
+            return fail(Exit::Usage, &what, Some("use `posthorn deploy`"));
+        }
+        invalid_file(&errors)
+    })?;
     if export.stages.is_empty() {
-        warn(&format!("{} has no stage to restore", arguments.file.display()));
+        warn(&format!("{} has no stage to restore", file.display()));
     }
     // The new numbers keep the order of the old ones.
     export.stages.sort_by_key(|stage| stage.deployment);
@@ -135,6 +143,8 @@ async fn restore_stage(
     // A second stage can end the hub's short address, which the exported API did not have either.
     let is_exported =
         |name: &str| export.stages.iter().any(|one| one.api_id == *api_id && one.stage == name);
-    request.force |= api.stages.iter().all(|existing| is_exported(&existing.name));
+    request.force |= !arguments.behind_file
+        && !api.stages.is_empty()
+        && api.stages.iter().all(|existing| is_exported(&existing.name));
     Change::check(service, arguments, request, None).await?.apply(service).await
 }

@@ -101,6 +101,9 @@ impl<'a> Change<'a> {
                 self.preview.warnings.push(warning.clone());
             }
         }
+        if self.arguments.note.is_some() && done.revision == self.preview.revision {
+            warn("--note is not recorded, because nothing has changed");
+        }
         self.print_result(&done);
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::slice;
 
-use posthorn_config::deployed::Document;
+use posthorn_config::deployed::{Document, Export};
 use posthorn_proto::v1::deploy_request::Source;
 use posthorn_proto::v1::{DeployRequest, DeployedApi};
 
@@ -71,7 +71,13 @@ fn requests_for(
 ) -> Result<Vec<DeployRequest>, Exit> {
     let invalid =
         |rule: &str, next| fail(Exit::Usage, &format!("{}: {rule}", file.display()), next);
-    let (documents, warnings) = Document::all_in(file).map_err(|errors| invalid_file(&errors))?;
+    let (documents, warnings) = Document::all_in(file).map_err(|errors| {
+        // A pipe cannot be read twice.
+        match file.is_file() && Export::read(file).is_ok() {
+            true => invalid("is an export", Some("use `posthorn apis restore`")),
+            false => invalid_file(&errors),
+        }
+    })?;
     for warning in warnings {
         warn(&warning.to_string());
     }
@@ -86,7 +92,9 @@ fn requests_for(
         let mut stages = document.stages();
         if stages.is_empty() {
             return Err(invalid(
-                &format!("apis.{api_id}.stages: add a stage, such as `dev: {{}}`"),
+                &format!(
+                    "apis.{api_id}.stages: add a stage, such as `dev: {{ clients: [plain] }}`"
+                ),
                 None,
             ));
         }

@@ -1,12 +1,14 @@
 //! `posthorn apis list`, `get` and `remove`.
 
+use std::io::{self, IsTerminal as _};
+
 use posthorn_base::clock::epoch_ms;
 use posthorn_proto::v1::{DeployedApi, DeployedStage, RemoveStageRequest, StageChange};
 use serde_json::{Value, json};
 
-use super::arguments::{GetArguments, ListArguments, RemoveArguments};
+use super::arguments::{GetArguments, ListArguments, RemoveArguments, StagePath};
 use super::service::Service;
-use super::{report, report_json};
+use super::{fail, report, report_json};
 use crate::cli::print::{self, Table, plural};
 use crate::cli::{Exit, import};
 
@@ -47,6 +49,9 @@ pub(super) async fn remove(arguments: &RemoveArguments) -> Result<(), Exit> {
     let path = &arguments.stage_path;
     let mut service = Service::connect(&arguments.call).await?;
     let (api, stage) = service.stage(path).await?;
+    if !arguments.yes && io::stdin().is_terminal() && io::stderr().is_terminal() {
+        confirm_removal(path, api.stages.len() == 1)?;
+    }
     let request = RemoveStageRequest {
         api_id: api.api_id,
         stage: stage.name,
@@ -67,6 +72,19 @@ pub(super) async fn remove(arguments: &RemoveArguments) -> Result<(), Exit> {
         report(&format!("removed the API {}, which had no other stage", path.api_id));
     }
     Ok(())
+}
+
+fn confirm_removal(path: &StagePath, is_last: bool) -> Result<(), Exit> {
+    print::hint(&format!("This closes the connections of {path}, and deletes its histories."));
+    if is_last {
+        print::hint("It is the last stage, so the API and all its deployments are deleted, too.");
+    }
+    print::hint("Type yes to continue:");
+    let mut answer = String::new();
+    if io::stdin().read_line(&mut answer).is_ok() && answer.trim() == "yes" {
+        return Ok(());
+    }
+    Err(fail(Exit::Failed, &format!("{path} was not removed"), None))
 }
 
 fn push_history(table: &mut Table, api: &DeployedApi, stage: &DeployedStage) {

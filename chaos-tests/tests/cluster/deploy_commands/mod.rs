@@ -81,6 +81,7 @@ async fn a_mistake_is_explained_and_changes_no_api_of_the_file() {
     team.write("both.yaml", &(chat("one") + shop + call));
     team.write("typo.yaml", &chat("one").replace("integrations/reply", "integrations/none"));
     team.write("large.yaml", &chat(&"x".repeat(300_000)));
+    team.succeed("apis export --output export.json").await;
     team.write("news.yaml", "apis: { news: { stages: { dev: {} } } }");
     for (command, code, complaint) in [
         ("deploy api.yaml", 2, "several stages: dev, prod"),
@@ -94,7 +95,8 @@ async fn a_mistake_is_explained_and_changes_no_api_of_the_file() {
         ("deploy --promote chat/dev --stage prod", 2, "chat/dev has no deployment"),
         ("rollback chat/prod --to 9", 2, "UNKNOWN_DEPLOYMENT"),
         ("apis remove shop/dev", 2, "`shop` has no deployment"),
-        ("apis restore api.yaml", 2, "api.yaml"),
+        ("apis restore api.yaml", 2, "api.yaml: is not an export"),
+        ("deploy export.json", 2, "posthorn apis restore"),
         ("apis export --output .", 1, "regular file"),
     ] {
         team.fail(command, code, complaint).await;

@@ -12,7 +12,7 @@ const REASONS = {
   QUEUE_FULL: 'Too many calls at once',
   NOT_MAPPED: 'The request could not be created',
   AUTHORIZER: 'The authorizer failed',
-  UNKNOWN_STAGE: 'A backend has published to a stage that does not exist',
+  UNKNOWN_STAGE: 'A client or a backend has named a stage that does not exist',
   GIVEN_UP: 'Not answered for too long: not called again',
   NO_ROUTE: 'The message matches no route',
   INVALID_MESSAGE: 'The message does not match the model',

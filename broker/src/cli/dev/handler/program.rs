@@ -87,6 +87,7 @@ impl Program {
             command.env("AWS_ACCESS_KEY_ID", "posthorn-dev");
             command.env("AWS_SECRET_ACCESS_KEY", "posthorn-dev");
         }
+        command.env("AWS_SDK_JS_NODE_VERSION_SUPPORT_WARNING_DISABLED", "true");
         command.env("AWS_EC2_METADATA_DISABLED", "true");
         command.env_remove("AWS_CONTAINER_CREDENTIALS_FULL_URI");
         command.env_remove("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
