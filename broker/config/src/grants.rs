@@ -14,6 +14,9 @@ use crate::error::Fault;
 use crate::findings::Scope;
 use crate::values::{HISTORY_SHARE_BYTES_MIN, is_name};
 
+/// These begin the paths that the clients' listener has for itself.
+pub(super) const RESERVED_IDS: [&str; 3] = ["api", "client", "readyz"];
+
 /// No two grants cover the same API.
 #[derive(Debug, Clone, Default)]
 pub struct Grants(Vec<Arc<Grant>>);
@@ -64,6 +67,9 @@ impl Grants {
             let grant = Grant { apis: apis.clone(), secrets_folder, ..grant.clone() };
             if apis != "*" && !is_name(grant.prefix().unwrap_or(apis)) {
                 findings.error(Fault::new(apis, "must be an API's ID, or a prefix and *"));
+            }
+            if RESERVED_IDS.contains(&&*apis.to_ascii_lowercase()) {
+                findings.error(Fault::new(apis, "this ID is reserved for the nodes' own paths"));
             }
             if let Some(other) =
                 grants.iter().find(|own| own.includes(&grant) || grant.includes(own))

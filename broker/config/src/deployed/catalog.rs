@@ -46,6 +46,8 @@ pub struct Slot {
     /// Why the last compilation has failed. It quotes no values.
     error: Option<String>,
     claim: Claim,
+    /// Whether its document has `cells: all`, even if that does not compile.
+    pub spans_cells: bool,
     grant: Option<Arc<Grant>>,
     aws: Arc<AwsSettings>,
     /// The content of each file that it names, if that could be read.
@@ -144,11 +146,13 @@ impl Slot {
             compiled: None,
             error: Some("its document has the format of a later release".to_owned()),
             claim: Claim::default(),
+            spans_cells: false,
             aws: config.aws.clone(),
             seen: BTreeMap::new(),
             secrets: old.map(|old| old.secrets.clone()).unwrap_or_default(),
         };
         let Some(document) = document else { return slot };
+        slot.spans_cells = document.api()["stages"][&*name]["cells"] == "all";
         slot.claim = Claim::of(document.api(), &name);
         let attempt = |instead| source::noting_files(instead, || compile(&document, &name, config));
         let (result, notes) = attempt(Texts::default());

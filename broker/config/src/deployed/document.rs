@@ -12,6 +12,7 @@ use crate::api_file::RawApiFile;
 use crate::blanks::Blanks;
 use crate::error::{ConfigError, DUPLICATE_KEY, Fault};
 use crate::findings::{ConfigErrors, Findings, Scope};
+use crate::grants::RESERVED_IDS;
 use crate::source::{self, Texts};
 use crate::{definitions, schema, yaml};
 
@@ -22,8 +23,6 @@ const MODEL_PATTERNS_MAX: usize = 500;
 /// Each of these may compile to 128 KiB.
 const RESPONSE_PATTERNS_MAX: usize = 100;
 const HISTORY_RULES_MAX: usize = 100;
-/// These begin the paths that the clients' listener has for itself.
-const RESERVED_IDS: [&str; 3] = ["api", "client", "readyz"];
 /// A status is sent in headers, whose size clients limit.
 const LINES_MAX: usize = 10;
 const LINE_BYTES_MAX: usize = 400;

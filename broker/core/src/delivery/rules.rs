@@ -137,6 +137,13 @@ impl<H: Host> HistoryRules<H> {
         self.review();
     }
 
+    /// Forgets the rules of other cells for stages that no longer span them. Call this before [`HistoryRules::set_own`].
+    pub fn retain_of_cells(&self, spans: impl Fn(&Topic) -> bool) {
+        for rules in self.state.lock().of_cells.values_mut() {
+            rules.retain(|rule| spans(&(&rule.topics).into()));
+        }
+    }
+
     pub(crate) fn set_of_cell(self: &Arc<Self>, key: (CellId, Arc<str>), rules: Vec<HistoryRule>) {
         let mut state = self.state.lock();
         let is_news = state.of_cells.remove(&key).unwrap_or_default() != rules;

@@ -129,7 +129,7 @@ impl Cells {
 
     /// Whether a stage has `cells: all`.
     pub fn is_spanned_by(&self, api: &str, stage: &str) -> bool {
-        self.stages.load().named(api, stage).is_some_and(|stage| stage.topics.spans_cells)
+        self.stages.load().spans_cells(api, stage)
     }
 
     /// The other cells that are not retired.

@@ -226,7 +226,9 @@ impl Publishers {
             }
             return respond(Err(DeliverError::BUSY));
         }
-        let spans = reach == Reach::OfStage && stage.is_some_and(|stage| stage.topics.spans_cells);
+        let of_unserved = || stages.spans_cells(&request.topic.api, &request.topic.stage);
+        let spans = reach == Reach::OfStage
+            && stage.map_or_else(of_unserved, |stage| stage.topics.spans_cells);
         let stage = stage.map(|stage| stage.metrics.clone());
         drop(stages);
         let Some(post) = request.command.post() else {

@@ -122,6 +122,7 @@ impl Topics {
                 (Topic { api, stage: stage.identity.name.clone(), audience }, rule)
             })
         });
+        self.delivery.rules.retain_of_cells(|topic| stages.spans_cells(&topic.api, &topic.stage));
         self.delivery.rules.set_own(rules);
     }
 

@@ -121,7 +121,6 @@ pub struct Stage {
     integration_addresses: BTreeMap<Arc<str>, String>,
     failures: Arc<Mutex<FailureLog>>,
     definition: Arc<Api>,
-    _series: SeriesOwner,
     /// Where the last client connected.
     last_endpoint: Mutex<Option<Arc<Endpoint>>>,
 }
@@ -335,6 +334,12 @@ impl Stages {
         self.deployed.missing.contains(api).then_some("the API has a grant, but no deployment")
     }
 
+    /// Whether a stage has `cells: all`, even if this node cannot serve it.
+    pub fn spans_cells(&self, api: &str, stage: &str) -> bool {
+        let unserved = || self.deployed.slot(api, stage).is_some_and(|slot| slot.spans_cells);
+        self.named(api, stage).map_or_else(unserved, |stage| stage.topics.spans_cells)
+    }
+
     /// Whether this node cannot compile the deployment of a stage.
     pub fn is_unserved(&self, api: &str, stage: &str) -> bool {
         self.deployed.slot(api, stage).is_some_and(|slot| slot.compiled.is_none())
@@ -487,7 +492,7 @@ impl StageBuilder<'_> {
         let integrations = self.integrations(api, name, settings);
         let is_deployed = self.deployed.apis.contains_key(&api.id);
         let series = SeriesOwner::of([&api.id, name, ""], is_deployed);
-        let stage_metrics = series.register(|| StageMetrics::new(&api.id, name));
+        let stage_metrics = series.register(|| StageMetrics::new(&api.id, name)).keeping(&series);
         let routes = api.routes.iter().filter_map(|(key, route)| {
             let series = SeriesOwner::of([&api.id, name, key.as_str()], is_deployed);
             let route = Route {
@@ -529,7 +534,6 @@ impl StageBuilder<'_> {
                 .user_throttle
                 .map(|throttle| self.reload_state.throttles.user_limiter(&api.id, name, throttle)),
             throttled: series.register(|| ThrottleMetrics::new(&api.id, name)),
-            _series: series,
             connections: self.reload_state.population(&api.id, name),
             connections_max: settings.connections_max,
             connection_copies: settings.connection_copies,

@@ -12,6 +12,7 @@ use crate::telemetry::callers::{CALLS_REJECTED, RejectionCause};
 use crate::telemetry::floods::{BATCH, FloodMeter};
 use crate::telemetry::metric_registry::{ByLabel, Label, Registry, Values, label};
 use crate::telemetry::publishes::Published;
+use crate::telemetry::series_owner::SeriesOwner;
 use crate::telemetry::striped_counter::StripedCounter;
 
 const CONNECTS: &str = "posthorn_api_connects_total";
@@ -33,6 +34,7 @@ const HOT_GROUP_PUBLISHES: &str = "posthorn_api_hot_group_publishes_total";
 #[derive(Clone)]
 pub struct StageMetrics {
     labels: Labels,
+    owner: Option<SeriesOwner>,
     pub connects: Counter,
     pub warnings: Counter,
     pub connections: Gauge,
@@ -221,7 +223,15 @@ impl StageMetrics {
             hot_group_publishes: metrics::counter!(HOT_GROUP_PUBLISHES, &labels[..]),
             unrouted: RouteMetrics::new(&labels, ""),
             labels,
+            owner: None,
         }
+    }
+
+    /// Keeps the series for as long as a connection counts in them, even without its stage.
+    #[must_use]
+    pub fn keeping(mut self, owner: &SeriesOwner) -> StageMetrics {
+        self.owner.replace(owner.clone());
+        self
     }
 
     pub fn route(&self, key: &str) -> RouteMetrics {

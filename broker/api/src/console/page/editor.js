@@ -159,7 +159,9 @@ class Editor {
       if (format(theirs) === format(base.settings)) return `The settings of ${base.stage} are still the same, and your draft is kept.`;
       return `The stage ${base.stage} now has deployment ${live.deployment}, by ${live.history[0].author}. Your draft is kept, and now includes those changes.`;
     };
-    this.#notice.replaceChildren(h('b', {}, 'Nothing was deployed: the API has changed since you began.'), h('p', {}, happened(), ' Review it again.'),
+    const target = this.#draft.stage === base.stage ? undefined : stageOf(api, this.#draft.stage);
+    const replaced = target ? ` It would replace deployment ${target.deployment} of ${target.name}, by ${target.history[0].author}.` : '';
+    this.#notice.replaceChildren(h('b', {}, 'Nothing was deployed: the API has changed since you began.'), h('p', {}, happened(), replaced, ' Review it again.'),
       ...conflicts.map((key) => h('p', { class: 'bad' }, 'You both changed ', h('code', {}, key), '. Your value would replace theirs.')));
     this.#notice.focus();
   }

@@ -55,7 +55,8 @@ impl<H: Host> StoredPublishes<H> {
             if part.as_ref().is_ok_and(Reached::is_early) {
                 return this.send_after_catch_up(cell, call, then);
             }
-            if part.is_ok() {
+            // A cell that lacks the stage has stored nothing. It catches up once it has the stage.
+            if part.as_ref().is_ok_and(|reached| reached.position.is_some()) {
                 this.confirm(cell, call.topic, id);
             }
             then(part);

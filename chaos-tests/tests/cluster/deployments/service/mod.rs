@@ -1,11 +1,13 @@
 //! `DeploymentService` creates and changes APIs in a running cluster.
 
 mod beside_files;
+mod cells;
 mod changes;
 mod connections;
 mod failures;
 mod fence;
 mod inputs;
+mod leftovers;
 mod permissions;
 
 use std::fs;
