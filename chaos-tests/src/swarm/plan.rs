@@ -21,6 +21,8 @@ const BUGS_OF_LAST_RELEASE: &[&[Feature]] = &[
     &[Renames, Revocations, LastRelease],
     &[Renames, Blocks, LastRelease],
     &[ReliableClients, Blocks, LastRelease],
+    // If a queue overflows during a drain, `$disconnect` names the drain as its reason.
+    &[ReliableClients, SmallQueues, Restart, LastRelease],
 ];
 
 pub const USERS: [&str; 4] = ["ann", "ben", "cat", "dan"];

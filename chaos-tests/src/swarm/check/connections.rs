@@ -211,7 +211,8 @@ fn may_fail(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool
     failures.any(|failure| {
         // With `edge.balance`, the copy moves when the client resumes at another node.
         let moves = |(at, seen): &(Time, &Seen)| {
-            matches!(seen, Seen::Dropped) && (*at..at + 2 * SECOND).contains(&failure.began)
+            matches!(seen, Seen::Dropped | Seen::Resumed(_))
+                && (*at..at + 2 * SECOND).contains(&failure.began)
         };
         !plan.has(Feature::Copies)
             || connection.protected > failure.began

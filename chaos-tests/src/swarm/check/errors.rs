@@ -96,6 +96,8 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
             _ => false,
         },
         "CLIENT_TOO_SLOW" => facts.plan.has(Feature::SmallQueues),
+        // They fill the window of a node that is short of processor time.
+        "OVERLOADED" | "429" if facts.plan.has(Feature::LargeMessages) => true,
         TIMEOUT if failure.took < ANSWER_MAX => true,
         _ if !failure.is_temporary() => false,
         _ if is_request && facts.causes.has(Effect::BackendFails, began, at) => true,
