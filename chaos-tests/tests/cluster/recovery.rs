@@ -1,6 +1,6 @@
 //! Clients that lose their sockets and return to their connections.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -131,6 +131,31 @@ async fn connections_move_when_their_node_is_drained() {
     }
     let events = backend.drain().await;
     assert!(events.is_empty(), "backends notice nothing: {events:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_that_overflows_during_a_drain_reports_that_reason() {
+    let backend = Backend::start(|_| (200, String::new())).await;
+    let cluster = start(&backend, ", unacknowledged_messages_max: 5").await;
+    let leader = cluster.leader().await;
+    let [owner, frozen] = [1, 2].map(|step| (leader + step) % 3);
+    let mut member = HubClient::connect(&cluster, owner).await;
+    // A move needs an answer from every node.
+    cluster.node(frozen).pause().await;
+    cluster.node(owner).signal(Signal::SIGTERM);
+    assert_eq!(member.client.closed().await.0, 1012);
+    drop(member);
+    let publishes = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        join_all((0..10).map(|number| try_publish(&cluster, leader, number))).await
+    };
+    let thaw = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.node(frozen).signal(Signal::SIGCONT);
+    };
+    tokio::join!(publishes, thaw);
+    let event = backend.event_of("DISCONNECT").await;
+    assert_eq!(event["requestContext"]["disconnectReason"], "Too many unacknowledged messages");
 }
 
 #[tokio::test(flavor = "multi_thread")]

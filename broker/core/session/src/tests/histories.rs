@@ -172,7 +172,10 @@ impl Member {
     fn sweep(&mut self, offsets: &[u64]) -> Next {
         let asked = self.begin_read();
         let last = *offsets.last().unwrap();
-        let value = |offset: &u64| Content::new(DataType::Text, format!("value-{offset}"));
+        let value = |offset: &u64| Content {
+            mark: Some(Mark::from(self.at(last))),
+            ..Content::new(DataType::Text, format!("value-{offset}"))
+        };
         let posts = offsets.iter().map(|offset| Post::from(Body::Typed(value(offset))));
         let page = Page {
             from: self.at(last),
