@@ -124,9 +124,11 @@ impl Administration {
             return Err(ApiError::denied_for_stage(denied, &asked.api_id, &asked.stage).into());
         }
         if !self.gateway.topics.has_stage(&asked.api_id, &asked.stage) {
-            return Err(
-                ApiError::unknown_stage(&format!("{}/{}", asked.api_id, asked.stage)).into()
-            );
+            return Err(ApiError::unknown_stage(
+                &self.gateway,
+                &format!("{}/{}", asked.api_id, asked.stage),
+            )
+            .into());
         }
         Ok(Response::new(self.operator.groups(asked).await))
     }
@@ -166,8 +168,10 @@ impl Administration {
         let CreateClientTokenRequest { api_id, user_id, groups, roles, minutes } =
             request.get_ref();
         let audit = audit.about(format_args!("{api_id} user {user_id}"));
-        let hub =
-            &stages.for_hub_client(api_id).ok_or_else(|| ApiError::unknown_stage(api_id))?.identity;
+        let hub = &stages
+            .for_hub_client(api_id)
+            .ok_or_else(|| ApiError::unknown_stage(&self.gateway, api_id))?
+            .identity;
         // The client can do all this.
         let lacks = |verb: &Verb| !caller.may(*verb, &hub.api_id, &hub.name);
         if let Some(verb) =

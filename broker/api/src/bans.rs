@@ -219,7 +219,7 @@ impl Bans {
         let [api, stage] =
             [&*asked.api_id, &*asked.stage].map(|name| if name.is_empty() { "*" } else { name });
         if stages.is_empty() {
-            return Err(ApiError::unknown_stage(&format!("{api}/{stage}")));
+            return Err(ApiError::unknown_stage(&self.gateway, &format!("{api}/{stage}")));
         }
         if !stages.iter().any(|stage| may_list(caller, stage)) {
             return Err(ApiError::denied_for_stage(Denied(Verb::List), api, stage));
@@ -250,7 +250,7 @@ impl Bans {
             && !topics.find_stage(api, stage, deadline).await.map_err(ApiError::from)?
         {
             topics.on_misdirected(api, stage);
-            return Err(ApiError::unknown_stage(&format!("{api}/{stage}")).into());
+            return Err(ApiError::unknown_stage(&self.gateway, &format!("{api}/{stage}")).into());
         }
         let attempt = Attempt::of(caller.name(), request.metadata().as_ref(), deadline);
         let now_s = epoch_ms() / 1000;

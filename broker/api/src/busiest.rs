@@ -57,6 +57,6 @@ fn stages_of(
     // The filter also finds the clients of a stage that was removed.
     match is_unfiltered || !permitted.is_empty() || gateway.topics.has_stage(api, stage) {
         true => Ok(vec![asked]),
-        false => Err(ApiError::unknown_stage(&format!("{api}/{stage}"))),
+        false => Err(ApiError::unknown_stage(gateway, &format!("{api}/{stage}"))),
     }
 }

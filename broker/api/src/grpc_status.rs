@@ -8,6 +8,7 @@ use posthorn_auth::throttle::Throttled;
 use posthorn_base::ids;
 use posthorn_cluster::listing::page_token::TokenError;
 use posthorn_engine::bans::BanError;
+use posthorn_engine::gateway::Gateway;
 use posthorn_engine::operator::{OperatorError, TailError};
 use posthorn_routing::auth::callers::{Denied, Unauthenticated};
 use posthorn_routing::auth::hubs::GrantError;
@@ -82,8 +83,11 @@ impl ApiError {
         ApiError { code: Code::Unavailable, reason: "DRAINING", message, retry_after: None }
     }
 
-    /// `name` is what the caller has sent, such as `API/STAGE`.
-    pub(super) fn unknown_stage(name: &str) -> ApiError {
+    /// `name` is what the caller has sent, such as `API/STAGE`. The error is temporary if this node cannot be sure.
+    pub(super) fn unknown_stage(gateway: &Gateway, name: &str) -> ApiError {
+        if gateway.topics.may_lack_deployments() {
+            return DeliverError::NO_QUORUM.into();
+        }
         let name = format!("{name:.NAME_CHARACTERS_MAX$}");
         let message =
             format!("there is no such API, or it has no such stage: `{}`", name.escape_debug());

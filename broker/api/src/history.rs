@@ -91,7 +91,7 @@ pub(super) fn known_topic(
     };
     match gateway.topics.has_stage(&topic.api, &topic.stage) {
         true => Ok(topic),
-        false => Err(ApiError::unknown_stage(&format!("{}/{}", topic.api, topic.stage))),
+        false => Err(ApiError::unknown_stage(gateway, &format!("{}/{}", topic.api, topic.stage))),
     }
 }
 

@@ -82,7 +82,7 @@ pub(super) async fn check_stage(
         None => has_connections(gateway, wanted, deadline).await?,
     };
     let name = format!("{}/{}", api.unwrap_or("*"), stage.unwrap_or("*"));
-    if exists { Ok(()) } else { Err(ApiError::unknown_stage(&name)) }
+    if exists { Ok(()) } else { Err(ApiError::unknown_stage(gateway, &name)) }
 }
 
 /// Whether the API or the stage of a filter has a connection at any node.

@@ -137,7 +137,7 @@ impl Target {
         if verb != Verb::List {
             gateway.topics.on_misdirected(&api, &stage);
         }
-        Err(ApiError::unknown_stage(&format!("{api}/{stage}")))
+        Err(ApiError::unknown_stage(gateway, &format!("{api}/{stage}")))
     }
 
     /// Like [`Target::new`], for a message. It is an error if the stage does not exist.
@@ -154,7 +154,7 @@ impl Target {
         let target = Target::new(caller, Verb::Post, audience)?;
         let Some((api, stage)) = unknown else { return Ok(target) };
         gateway.topics.on_misdirected(&api, &stage);
-        Err(ApiError::unknown_stage(&format!("{api}/{stage}")))
+        Err(ApiError::unknown_stage(gateway, &format!("{api}/{stage}")))
     }
 
     /// Set if the call is for a connection of another cell.

@@ -225,7 +225,7 @@ impl Management {
         if head.method == Method::POST {
             self.gateway.metrics().publishes.on_unknown_stage();
         }
-        let mut unknown = ApiError::unknown_stage(&target.prefix);
+        let mut unknown = ApiError::unknown_stage(&self.gateway, &target.prefix);
         if is_shared {
             SHARED_STAGE.clone_into(&mut unknown.message);
         }

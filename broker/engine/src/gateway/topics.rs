@@ -130,8 +130,17 @@ impl Topics {
         self.delivery.history.is_behind(topic)
     }
 
+    /// Whether this node may not know all deployed stages, such as after a start with an empty disk.
+    pub fn may_lack_deployments(&self) -> bool {
+        let lease = self.consensus.lease();
+        self.stages.load().has_grants && (lease.held().is_none() || lease.is_behind())
+    }
+
     /// Shows operators that a backend has sent a message or a change to a stage that does not exist.
     pub fn on_misdirected(&self, api: &str, stage: &str) {
+        if self.may_lack_deployments() {
+            return;
+        }
         self.metrics.publishes.on_unknown_stage();
         let stages = self.stages.load_full();
         let name = format!("{api}/{stage}");

@@ -52,7 +52,7 @@ use crate::stages::request_record::StageLog;
 pub struct Stages {
     pub deployed: Arc<Catalog>,
     /// Whether the cluster may have deployed stages.
-    has_grants: bool,
+    pub has_grants: bool,
     pub addresses: Arc<Addresses>,
     pub hub_names: HubNames,
     /// The APIs of which this node has no valid file. Other nodes may serve them.

@@ -7,7 +7,9 @@ use posthorn_chaos::deployments::{Deployer, ask, connect, document, granting, re
 use posthorn_chaos::{authorized, eventually};
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::publish_request::Payload;
-use posthorn_proto::v1::{DeployRequest, ListApisRequest, ListFailuresRequest, PublishRequest};
+use posthorn_proto::v1::{
+    DeployRequest, ListApisRequest, ListFailuresRequest, PublishRequest, ReadHistoryRequest,
+};
 use serde_json::Value;
 use tonic::Code;
 
@@ -37,6 +39,27 @@ async fn an_unserved_stage_takes_no_message_and_is_removed_with_its_clients() {
     let (removed, _) = tokio::join!(deployer.remove("chat", "prod"), client.next());
     assert_eq!(removed.unwrap().closed, 1);
     assert_eq!(backend.drain().await.len(), 0);
+}
+
+#[tokio::test]
+async fn a_node_that_has_not_joined_calls_no_stage_unknown() {
+    let mut cluster = granting(3, "chat: {}").prepare();
+    cluster.spawn(0).await;
+    let audience = Some(audience_in("chat", "prod", Some(Members::Group("news".into()))));
+    let read = ReadHistoryRequest { audience: audience.clone(), ..Default::default() };
+    let payload = Some(Payload::Text("early".into()));
+    let publish = PublishRequest { audience, payload, ..PublishRequest::default() };
+    for expected in [Code::Unavailable, Code::NotFound] {
+        if expected == Code::NotFound {
+            cluster.bring_up([1, 2]).await;
+            cluster.wait_ready(0).await;
+        }
+        let mut groups = cluster.groups(0).await;
+        let published = groups.publish(authorized(TOKEN, publish.clone())).await;
+        assert_eq!(published.unwrap_err().code(), expected);
+        let page = groups.read_history(authorized(TOKEN, read.clone())).await;
+        assert_eq!(page.unwrap_err().code(), expected);
+    }
 }
 
 #[tokio::test]
