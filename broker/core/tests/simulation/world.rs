@@ -211,6 +211,11 @@ impl World {
         for _ in 0..settling_steps {
             self.step();
         }
+        // A removal may have waited for a long drain, so that its node has only just stopped.
+        let has_stopped = |run: NodeRun| self.machines[run.node.0 as usize].process.is_none();
+        if self.truth.current_runs().any(|(run, _)| has_stopped(run)) {
+            (0..settling_steps).for_each(|_| self.step());
+        }
         self.assert_linked();
         self.assert_slow_standbys_stay();
         self.crash_at_last_message();
