@@ -254,6 +254,8 @@ impl<H: Host> Partitions<H> {
             let is_stalled = origins.is_stalled(cell.number());
             let Some(present_for) = cells.present_for(cell, &topic.api) else { continue };
             match cells.protocol(cell, &topic.api) {
+                // Entries have stamps only after the upgrade, so this replica is behind.
+                Protocol::Reports if !cells.is_upgraded() => (),
                 Protocol::Reports => {
                     origins.confirm(cell.number(), origins.get(self.cell()).newest.number);
                 }
