@@ -103,12 +103,15 @@ impl<R> Session<R> {
 
     /// Call this just before the session is over. Takes the closing message if it must wait.
     fn catch_up(&mut self, cause: &CloseCause, closing_message: &mut Option<Message>) {
-        let is_due = cause.is_orderly() && !self.is_over() && !self.is_suspended();
+        let is_due = cause.is_orderly() && !self.is_over();
         let is_behind = self.profile.follows().is_some_and(Follows::is_behind)
             || self.queues.owner().is_some_and(|owner| owner.first_held().is_some());
         if is_due && is_behind && matches!(self.closing(), None | Some(Closing::Idle)) {
-            let closing_message = closing_message.take();
-            self.profile.follows_mut().closing = Closing::CatchingUp { closing_message };
+            self.profile.follows_mut().closing = match self.is_suspended() {
+                // Its new socket may be on its way to this connection.
+                true => Closing::Missed,
+                false => Closing::CatchingUp { closing_message: closing_message.take() },
+            };
         }
     }
 

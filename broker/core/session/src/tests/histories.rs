@@ -77,6 +77,20 @@ fn a_close_follows_the_messages_before_it_or_says_that_they_are_missing() {
 }
 
 #[test]
+fn a_client_that_returns_just_after_its_close_learns_that_it_was_behind() {
+    let mut member = Member::join_as(super::reliable(), ConnectOptions::default());
+    let asked = member.begin_read();
+    member.on_page(asked, 0..0);
+    member.session.suspend(member.now, &mut Effects::default());
+    member.publish(3);
+    let frame = Arc::new(CloseFrame { code: 4001, reason: "".into() });
+    member.session.close(member.now, CloseCause::ByBackend(frame.clone()), &mut Effects::default());
+    member.session.resume(member.now);
+    member.take();
+    assert_eq!(member.session.close_frame(&frame), Some(CloseFrame::missed_messages()));
+}
+
+#[test]
 fn a_closed_client_gets_no_value_from_after_its_close() {
     let options = ConnectOptions { encoding: Some(&Envelope::Event), replay: Replay::default() };
     let mut member = Member::join(options);
@@ -118,9 +132,12 @@ fn the_close_for_a_gap_is_not_one_of_a_backend() {
 
 impl Member {
     fn join(options: ConnectOptions) -> Member {
+        Member::join_as(Session::new(&budget(), None), options)
+    }
+
+    fn join_as(mut session: Session<Caller>, options: ConnectOptions) -> Member {
         let audience = Audience::Group("room".into());
         let topic = Topic { api: "api".into(), stage: "stage".into(), audience };
-        let mut session = Session::new(&budget(), None);
         session.profile.set_options(options);
         session.profile.is_visible = true;
         session.profile.follows_mut().add((topic.id(), &topic.audience), &Replay::default(), 2);
