@@ -303,8 +303,8 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "end-a-sweep-at-its-last-page",
         file: "broker/core/session/src/histories/sweep.rs",
-        old: "start: Start::After(sweep.end)",
-        new: "start: Start::After(end)",
+        old: "self.start = Start::After(sweep.end)",
+        new: "self.start = Start::After(end)",
         caught_by: Test::Simulation,
     },
     Mutant {

@@ -54,7 +54,7 @@ async fn nodes_can_be_set_to_serve_without_a_quorum() {
 async fn what_a_client_publishes_just_before_a_pause_arrives_once() {
     let (_backend, cluster) = start(3, "").await;
     let (mut sender, mut member) = (sender(&cluster).await, HubClient::connect(&cluster, 1).await);
-    [1, 2].iter().for_each(|node| cluster.node(*node).signal(Signal::SIGSTOP));
+    join_all([1, 2].map(|node| cluster.node(node).pause())).await;
     for number in (1..=20).chain([1]) {
         sender.client.send(&send_to_room(number)).await;
     }

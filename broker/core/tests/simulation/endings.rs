@@ -183,6 +183,7 @@ impl World {
         let Order { client, step, end, .. } = self.orders[number];
         self.trace(format_args!("order {number} of {client}: {step:?} ({end:?}) has {reached:?}"));
         let debt = self.debt_to(client, reached);
+        let is_closing = self.is_closing(client);
         let order = &mut self.orders[number];
         match step {
             Step::Join => order.step = Step::Linger,
@@ -192,7 +193,8 @@ impl World {
             }
             Step::End if reached.nodes_unknown == 0 => {
                 order.step = Step::Done;
-                if end != End::Close && order.debt == Debt::AtOwnEnd {
+                // A close from before the publish may have come first, and left nothing to remove.
+                if end != End::Close && order.debt == Debt::AtOwnEnd && !is_closing {
                     order.debt = Debt::AtAnyEnd;
                 }
             }
@@ -200,12 +202,15 @@ impl World {
         }
     }
 
-    fn debt_to(&self, id: ConnectionId, published: &Reached) -> Debt {
+    fn is_closing(&self, id: ConnectionId) -> bool {
         let processes = self.machines.iter().flat_map(|machine| &machine.process);
         let mut tasks = processes.filter_map(|process| process.connections.get(&id));
-        let is_closing = tasks.any(|task| task.handle.is_over() && !task.handle.has_moved());
+        tasks.any(|task| task.handle.is_over() && !task.handle.has_moved())
+    }
+
+    fn debt_to(&self, id: ConnectionId, published: &Reached) -> Debt {
         let lives = self.living().any(|handle| handle.info.connection == id);
-        if published.position.is_none() || is_closing || self.clients[&id].has_ended {
+        if published.position.is_none() || self.is_closing(id) || self.clients[&id].has_ended {
             Debt::None
         } else if published.nodes_unknown == 0 && (lives || Kind::of(id) == Kind::TwoCopies) {
             Debt::AtAnyEnd
