@@ -112,9 +112,10 @@ impl<R> Answers<'_, R> {
         let queued = self.push_numbered(now, answer, true);
         if queued.is_err()
             && let Some(short) = self.conclusion(request, Conclusion::Failed)
+            && self.push_numbered(now, short, false).is_err()
         {
-            // Without room even for this, the connection ends.
-            let _ = self.push_numbered(now, short, false);
+            // The connection ends. If it moves first, the next node finds the request open.
+            return queued;
         }
         self.change(|unanswered, tell| {
             unanswered.set(request, RequestState::Written);
