@@ -151,14 +151,14 @@ impl Cluster {
                ca_file: \"{folder}/ca.pem\"\n  cert_file: \"{folder}/node-{{id}}.pem\"\n  \
                key_file: \"{folder}/node-{{id}}.key\"\n"
         );
-        if !description.settings.contains("admin:") {
+        let has = |section| description.settings.lines().any(|line| line.starts_with(section));
+        if !has("admin:") {
             let admin = match self.place {
                 Place::Loopback(_) => format!("{ip}:0\""),
                 Place::Hosts(_) => format!("{ip}:{ADMIN_PORT}\", allow_anonymous: true"),
             };
             let _ = writeln!(text, "admin: {{ listen: \"{admin} }}");
         }
-        let has = |section| description.settings.lines().any(|line| line.starts_with(section));
         if !has("api:") {
             let who = if has("principals:") { "" } else { ", allow_anonymous: true" };
             let _ = writeln!(text, "api: {{ listen: \"{ip}:0\", insecure: true{who} }}");
