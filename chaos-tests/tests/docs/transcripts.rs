@@ -215,6 +215,9 @@ impl Stage {
                 screen.type_line(&here(typed, address, ids)).await;
             } else if line == "^C" {
                 screen.interrupt();
+                // Until it has ended, the program could read the next command.
+                let has_ended = || async { children(&screen.shell).is_empty().then_some(()) };
+                eventually("the program to end", has_ended).await;
             } else if line == "…" {
                 screen.skips = true;
             } else if !line.is_empty() {
