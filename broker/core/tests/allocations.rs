@@ -154,16 +154,27 @@ fn the_reader_of_tungstenite_takes_memory_that_ours_does_not() {
         [("idle", message, 32 << 10), ("a header", header(128 << 10), 128 << 10)]
     {
         let smallest = WebSocketConfig::default().read_buffer_size(128).write_buffer_size(0);
-        let stream = Cursor::new(sent.clone());
-        let region = Region::new(ALLOCATOR);
-        let mut socket = WebSocket::from_raw_socket(stream, Role::Server, Some(smallest));
-        while socket.read().is_ok() {}
-        let theirs = size_of::<WebSocket<()>>() + kept(&region);
-        let region = Region::new(ALLOCATOR);
-        let mut reader = FrameReader::default();
-        drop(reader.read(&FrameLimits::default(), &mut &*sent, None).expect("the frame is valid"));
-        let ours = size_of::<FrameReader>() + kept(&region);
+        let theirs = median(|| {
+            let stream = Cursor::new(sent.clone());
+            let region = Region::new(ALLOCATOR);
+            let mut socket = WebSocket::from_raw_socket(stream, Role::Server, Some(smallest));
+            while socket.read().is_ok() {}
+            size_of::<WebSocket<()>>() + kept(&region)
+        });
+        let ours = median(|| {
+            let region = Region::new(ALLOCATOR);
+            let mut reader = FrameReader::default();
+            drop(reader.read(&FrameLimits::default(), &mut &*sent, None).expect("a valid frame"));
+            size_of::<FrameReader>() + kept(&region)
+        });
         println!("{what}: tungstenite has {theirs} bytes, Posthorn {ours}");
         assert!(theirs > least && ours < 4096, "{what}: {theirs} and {ours} bytes");
     }
+}
+
+/// The test runner's threads may allocate and free memory during a measurement.
+fn median(measure: impl Fn() -> usize) -> usize {
+    let mut results: Vec<_> = (0..21).map(|_| measure()).collect();
+    results.sort_unstable();
+    results[results.len() / 2]
 }
