@@ -1,4 +1,4 @@
-//! Who may change and read deployments, and what the audit log says.
+//! The permissions to change and read deployments, and their audit log.
 
 use posthorn_chaos::cells::{TOKEN, principal};
 use posthorn_chaos::cluster::Cluster;
