@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use posthorn_core::auth::scope::Scope;
+use posthorn_core::cluster::directory::VERSION_5;
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::recent::IdempotencyKey;
@@ -214,6 +215,9 @@ impl World {
             Debt::None
         } else if published.nodes_unknown == 0 && (lives || Kind::of(id) == Kind::TwoCopies) {
             Debt::AtAnyEnd
+        } else if self.has_differing_settings && self.truth.version() < VERSION_5 {
+            // Nodes do not exchange their rules yet, so the client's node may not know that there is a history to ask.
+            Debt::None
         } else {
             Debt::AtOwnEnd
         }
