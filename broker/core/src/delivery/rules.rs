@@ -92,11 +92,15 @@ impl<H: Host> HistoryRules<H> {
 
     /// `None` if no node keeps a history for the topic.
     pub fn of(&self, topic: &Topic) -> Option<Rule> {
+        // A rule may pass between the host and `foreign` meanwhile, in either direction.
+        let had_foreign = self.has_foreign.load(Ordering::Acquire);
         let own = self.host.history(topic);
-        if own.is_some() || !self.has_foreign.load(Ordering::Acquire) {
+        if own.is_some() || !had_foreign && !self.has_foreign.load(Ordering::Acquire) {
             return own;
         }
-        self.foreign.read().iter().find(|one| one.selector.matches(topic)).map(|one| one.rule)
+        let foreign = self.foreign.read();
+        let of_others = || Some(foreign.iter().find(|one| one.selector.matches(topic))?.rule);
+        self.host.history(topic).or_else(of_others)
     }
 
     /// Whether another node defines a history of this stage that this node lacks.
@@ -118,8 +122,14 @@ impl<H: Host> HistoryRules<H> {
             && !self.state.lock().dropped.iter().any(|dropped| dropped.matches(topic))
     }
 
-    /// Takes all rules of [`Host::history`], at the start and after each change. The name of a group or a user is a pattern.
-    pub fn set_own(self: &Arc<Self>, rules: impl Iterator<Item = (Topic, Rule)>) {
+    /// Takes all rules of [`Host::history`], at the start and for each change. The name of a group or a user is a pattern.
+    ///
+    /// `serve` makes the host answer with them. Both happen in one step, so a rule that other nodes keep is in force throughout.
+    pub fn set_own(
+        self: &Arc<Self>,
+        rules: impl Iterator<Item = (Topic, Rule)>,
+        serve: impl FnOnce(),
+    ) {
         let all = rules.map(|(topics, Rule { retention, replay })| HistoryRule {
             topics: (&topics).into(),
             retention,
@@ -133,6 +143,7 @@ impl<H: Host> HistoryRules<H> {
         }
         state.configured = all.collect();
         state.combine();
+        self.replace_foreign(state.collect_foreign(), serve);
         drop(state);
         self.review();
     }
@@ -201,7 +212,7 @@ impl<H: Host> HistoryRules<H> {
                 self.ask(run, own.clone());
             }
         }
-        self.collect_foreign(&mut state);
+        self.update_foreign(&mut state);
         let is_due = state.asking.is_empty() && (has_run || !state.deferred.is_empty());
         drop(state);
         if is_due {
@@ -245,31 +256,25 @@ impl<H: Host> HistoryRules<H> {
         });
         if !is_outdated {
             state.others.insert(run.node, Other { run, rules, seen_at: self.host.now() });
-            self.collect_foreign(state);
+            self.update_foreign(state);
         }
     }
 
-    fn collect_foreign(&self, state: &mut State) {
-        let State { configured, own, others, in_force, dropped, .. } = state;
-        let differing = others
-            .values()
-            .map(|other| &other.rules.all)
-            .chain([&own.all])
-            .filter(|all| *all != configured);
-        let mut lacking = Vec::new();
-        let mut known: BTreeSet<_> =
-            configured.iter().map(|rule| Topic::from(&rule.topics)).collect();
-        for rule in differing.flatten().filter(|rule| known.insert(Topic::from(&rule.topics))) {
-            lacking.extend(Foreign::of(rule));
-        }
-        dropped.extend(in_force.difference(&known).cloned().filter_map(Selector::of));
-        dropped.drain(..dropped.len().saturating_sub(DROPPED_MAX));
-        *in_force = known;
+    fn update_foreign(&self, state: &mut State) {
+        let lacking = state.collect_foreign();
         if *self.foreign.read() != lacking {
-            let count = lacking.len();
-            *self.foreign.write() = lacking;
-            self.has_foreign.store(count > 0, Ordering::Release);
-            self.host.on_event(Event::ForeignRules(count));
+            self.replace_foreign(lacking, || ());
+        }
+    }
+
+    fn replace_foreign(&self, lacking: Vec<Foreign>, serve: impl FnOnce()) {
+        let mut foreign = self.foreign.write();
+        self.has_foreign.store(true, Ordering::SeqCst);
+        serve();
+        self.has_foreign.store(!lacking.is_empty(), Ordering::Release);
+        if *foreign != lacking {
+            self.host.on_event(Event::ForeignRules(lacking.len()));
+            *foreign = lacking;
         }
     }
 
@@ -290,6 +295,26 @@ impl<H: Host> HistoryRules<H> {
 }
 
 impl State {
+    /// The rules that this node lacks. Also notes those that are no longer in force.
+    fn collect_foreign(&mut self) -> Vec<Foreign> {
+        let State { configured, own, others, in_force, dropped, .. } = self;
+        let differing = others
+            .values()
+            .map(|other| &other.rules.all)
+            .chain([&own.all])
+            .filter(|all| *all != configured);
+        let mut lacking = Vec::new();
+        let mut known: BTreeSet<_> =
+            configured.iter().map(|rule| Topic::from(&rule.topics)).collect();
+        for rule in differing.flatten().filter(|rule| known.insert(Topic::from(&rule.topics))) {
+            lacking.extend(Foreign::of(rule));
+        }
+        dropped.extend(in_force.difference(&known).cloned().filter_map(Selector::of));
+        dropped.drain(..dropped.len().saturating_sub(DROPPED_MAX));
+        *in_force = known;
+        lacking
+    }
+
     fn combine(&mut self) {
         let mut known = BTreeSet::new();
         let all = self.configured.iter().chain(self.of_cells.values().flatten());

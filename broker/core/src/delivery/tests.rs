@@ -41,6 +41,7 @@ pub(super) const RETENTION: Retention =
 pub(super) struct TestHost {
     start: Instant,
     pub(super) is_paused: AtomicBool,
+    pub(super) lacks_history: AtomicBool,
     pub(super) has_run: AtomicBool,
     state: Mutex<State>,
 }
@@ -69,6 +70,7 @@ pub(super) fn node(runs: &[NodeRun]) -> Arc<Delivery<TestHost>> {
     let host = Arc::new(TestHost {
         start: Instant::now(),
         is_paused: false.into(),
+        lacks_history: false.into(),
         has_run: true.into(),
         state: Mutex::default(),
     });
@@ -337,7 +339,8 @@ impl Host for TestHost {
     }
 
     fn history(&self, topic: &Topic) -> Option<Rule> {
-        (*topic == group(KEPT)).then_some(Rule { retention: RETENTION, replay: 0 })
+        let is_kept = *topic == group(KEPT) && !self.lacks_history.load(Ordering::SeqCst);
+        is_kept.then_some(Rule { retention: RETENTION, replay: 0 })
     }
 
     fn wake(&self, _: &Handle<Self>) {}

@@ -163,7 +163,7 @@ impl Gateway {
             metrics: services.metrics,
         });
         gateway.notify_of_members(&driver);
-        gateway.topics.share_rules();
+        gateway.topics.serve(&gateway.stages.load_full());
         gateway
     }
 
@@ -235,8 +235,7 @@ impl Gateway {
 
     /// Replaces all stages, including those of open connections.
     pub fn set_stages(&self, stages: Stages) {
-        self.stages.store(Arc::new(stages));
-        self.topics.share_rules();
+        self.topics.serve(&Arc::new(stages));
         self.online.on_reloaded();
     }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use posthorn_cluster::gaps::Missed;
 use posthorn_consensus::Consensus;
 use posthorn_core::delivery::group_query::{GroupQuery, GroupSize};
+use posthorn_routing::stages::Stages;
 use posthorn_routing::stages::wrong_address::WrongAddress;
 use posthorn_runtime::telemetry::Metrics;
 use posthorn_session::histories::page::{Page, Wanted};
@@ -113,9 +114,8 @@ impl Topics {
         self.delivery.rules.has_foreign_in(api, stage)
     }
 
-    /// Lets the other nodes know which topics have a history by this node's definitions.
-    pub(super) fn share_rules(&self) {
-        let stages = self.stages.load_full();
+    /// Serves these stages, and lets the other nodes know which of their topics have a history.
+    pub(super) fn serve(&self, stages: &Arc<Stages>) {
         let rules = stages.all().flat_map(|stage| {
             stage.topics.histories().map(|(audience, rule)| {
                 let api = stage.identity.api_id.clone();
@@ -123,7 +123,7 @@ impl Topics {
             })
         });
         self.delivery.rules.retain_of_cells(|topic| stages.spans_cells(&topic.api, &topic.stage));
-        self.delivery.rules.set_own(rules);
+        self.delivery.rules.set_own(rules, || self.stages.store(stages.clone()));
     }
 
     pub fn is_history_behind(&self, topic: &Topic) -> bool {
