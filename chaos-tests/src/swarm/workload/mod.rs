@@ -188,7 +188,25 @@ impl Workload {
             probes.await;
             self.shared.is_calm.store(false, Ordering::SeqCst);
         }
+        self.cross_links().await;
         self.history().record(Event::Recovered);
+    }
+
+    /// Posts from each node to each other cell. No metric shows a link that is still being opened again.
+    async fn cross_links(&self) {
+        let cells = &self.shared.plan.cells;
+        let clients = self.shared.clients.iter().filter_map(|client| client.lock().clone());
+        let targets: BTreeMap<_, _> =
+            clients.map(|own| (cells[own.login.node], own.connection)).collect();
+        let mut caller = Caller::new(self.shared.clone(), Chance::new(0));
+        for (node, from) in cells.iter().enumerate() {
+            for (_, connection) in targets.iter().filter(|(cell, _)| *cell != from) {
+                let send = Operation::Send { except: None };
+                caller
+                    .call_at(node, &Call::new(*from, send, Target::Connection(*connection)))
+                    .await;
+            }
+        }
     }
 
     /// Stops the load, and uses each group through each node once more. Then all clients leave.
