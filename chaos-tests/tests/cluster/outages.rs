@@ -107,6 +107,27 @@ async fn a_client_cannot_fill_a_paused_node_with_ends_of_streams() {
     assert!((1.0..=2048.0).contains(&waiting), "{waiting}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_whose_pieces_are_dropped_after_a_takeover_ends_with_an_error() {
+    let (_backend, cluster) = start(3, "  lease_ms: 30000\n  node_timeout_ms: 60000\n").await;
+    let mut sender = sender(&cluster).await;
+    let mut member = HubClient::connect(&cluster, 1).await;
+    cluster.await_metric(0, "posthorn_connections_protected", 1.0).await;
+    cluster.node(0).pause().await;
+    for request in [
+        json!({ "type": "sendToGroup", "group": "room", "stream": { "streamId": "s" } }),
+        json!({ "type": "streamData", "streamId": "s", "streamSequenceId": 1, "dataType": "text", "data": "lost" }),
+        json!({ "type": "streamEnd", "streamId": "s" }),
+    ] {
+        sender.send(&request).await;
+    }
+    let attempt = || async { sender.try_attempt(&cluster, 1).await.ok() };
+    let _returned = posthorn_chaos::eventually("the return", attempt).await;
+    cluster.node(0).signal(Signal::SIGCONT);
+    let end = member.next("message").await;
+    assert!(end["stream"]["error"].is_object(), "{end}");
+}
+
 async fn sender(cluster: &Cluster) -> HubClient {
     HubClient::with_claims(cluster, 0, &json!({ "role": ["webpubsub.sendToGroup"] })).await
 }

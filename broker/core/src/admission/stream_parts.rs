@@ -94,13 +94,17 @@ impl StreamPart {
         }
     }
 
-    /// Returns the end that replaces this one.
-    pub fn on_sent(&self) -> Option<Arc<str>> {
+    /// [`StreamPart::on_result`] must follow.
+    pub fn on_sent(&self) {
+        if let StreamPart::Piece(progress) = self {
+            progress.unanswered.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// The end that replaces this one. Ask at the last moment, when no earlier piece can be dropped any more.
+    pub fn replacement(&self) -> Option<Arc<str>> {
         match self {
-            StreamPart::Piece(progress) => {
-                progress.unanswered.fetch_add(1, Ordering::Relaxed);
-                None
-            }
+            StreamPart::Piece(_) => None,
             StreamPart::End { progress, cancelled, .. }
                 if progress.is_cut_short.load(Ordering::Relaxed) =>
             {

@@ -330,19 +330,14 @@ impl Publishers {
         })
     }
 
-    /// Notes the result of a piece, or gives an end the error of its stream.
+    /// Notes the result of a piece, and releases the end that waits for it.
     fn follow_part(
         self: &Arc<Publishers>,
         lane: Lane,
         part: StreamPart,
         mut publish: Publish,
     ) -> Publish {
-        if let Some(end) = part.on_sent()
-            && let Command::Post(Post { body: Body::Typed(content), .. }) =
-                &mut publish.request.command
-        {
-            content.stream = Some(end);
-        }
+        part.on_sent();
         let this = self.clone();
         let respond = publish.respond;
         publish.respond = Box::new(move |total| {
@@ -373,6 +368,14 @@ impl Publishers {
     fn deliver(self: &Arc<Publishers>, offer: Offer<Publish>, permit: Permit, permitted: Outcome) {
         let Offer { payload_bytes, link_bytes, received_at, publish, .. } = offer;
         let Publish { mut request, source, mut respond, stage, .. } = publish;
+        if permitted.is_err() {
+            source.part().into_iter().for_each(StreamPart::cut_short);
+        }
+        if let Some(end) = source.part().and_then(StreamPart::replacement)
+            && let Command::Post(Post { body: Body::Typed(content), .. }) = &mut request.command
+        {
+            content.stream = Some(end);
+        }
         // A client's wait for the owner check may have lasted a whole pause.
         let deadline = source.deadline();
         if link_bytes.is_some() {
