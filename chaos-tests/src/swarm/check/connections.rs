@@ -225,7 +225,12 @@ fn may_fail(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool
 pub(super) fn may_overflow(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
     let mut events = connection.invocations.iter().map(|(_, event)| event);
     let disconnect = events.find(|event| event.route == "$disconnect");
+    // The node that calls it for a failed one does not know the reason, but the client does.
+    let is_told = |(_, seen): &(Time, &Seen)| matches!(seen, Seen::Ended(_, reason) if reason.contains("unacknowledged"));
+    let has_failed = |node| facts.causes.failure_of(node, at, connection.disconnected()).is_some();
+    let is_inherited = connection.seen.iter().any(is_told)
+        && facts.plan.nodes_of(connection.cell).into_iter().any(has_failed);
     facts.plan.has(Feature::SmallQueues)
         && connection.message_sent_after(at).is_none()
-        && disconnect.is_none_or(|event| event.reason.contains("unacknowledged"))
+        && (is_inherited || disconnect.is_none_or(|event| event.reason.contains("unacknowledged")))
 }
