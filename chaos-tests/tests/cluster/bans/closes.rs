@@ -97,6 +97,26 @@ async fn a_client_that_is_away_learns_of_its_last_message_even_at_its_blocked_ad
 }
 
 /// `$connect` gives each client the user `42`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_block_during_a_handshake_rejects_it_with_its_own_status() {
+    let steps = std::sync::Arc::new(tokio::sync::Barrier::new(2));
+    let own = steps.clone();
+    let slow = post(async move || {
+        own.wait().await;
+        own.wait().await;
+    });
+    let backend = Serving::router(Router::new().route("/", slow)).await;
+    let cluster =
+        Cluster::of(1).apis(backend_api(&backend.url())).settings(principals()).start().await;
+    let block = async {
+        steps.wait().await;
+        call(&cluster, 0, "BlockClients", &json!({ "userId": "ann" })).await;
+        steps.wait().await;
+    };
+    let claims = login("ann");
+    assert_eq!(tokio::join!(statuses(&cluster, 0, [&claims]), block).0, [403]);
+}
+
 async fn start(nodes: usize) -> (Serving, Cluster) {
     let rename = post(|| async { [("posthorn-user-id", "42")] });
     let backend = Serving::router(Router::new().route("/", rename)).await;

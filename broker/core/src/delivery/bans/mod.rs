@@ -211,7 +211,10 @@ impl<H: Host> Enforcer<H> {
 
     fn close(self: &Arc<Self>, handle: &Arc<Handle<H>>, done: Tally<()>) {
         let is_elsewhere = handle.read(|session| session.is_copy() || session.has_moved());
-        let Some((key, frame)) = handle.ban().filter(|_| !is_elsewhere) else {
+        // The last check of a handshake rejects it with the ban's own status.
+        let is_admitted =
+            handle.read(|own| own.profile.identity(&handle.info).admitted_under.is_some());
+        let Some((key, frame)) = handle.ban().filter(|_| is_admitted && !is_elsewhere) else {
             return done.finish();
         };
         let this = self.clone();
