@@ -16,6 +16,7 @@ mod cell_commands;
 mod cells;
 mod clocks;
 mod commands;
+mod commits;
 mod connections_api;
 mod definitions;
 mod deploy_commands;

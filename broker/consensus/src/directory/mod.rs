@@ -2,3 +2,4 @@
 
 pub(super) mod observe;
 pub(super) mod registrar;
+mod schedule;

@@ -1,7 +1,4 @@
 //! Registers the connections of this run in the directory, and removes them.
-//!
-//! A change that nobody waits for lingers for 10 ms, such as the end of a connection. It then shares the commit of the next
-//! handshake.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -18,14 +15,13 @@ use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use crate::directory::schedule::Schedule;
 use crate::proposals::Proposals;
 
 /// Long, because a repeated proposal only adds to the load of a slow leader. A proposal ends earlier if the connection is
 /// lost, another node leads, or the run ends.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// How long a change that nobody waits for may wait for others, so that it does not delay them with a commit of its own.
-const LINGER_MAX: Duration = Duration::from_millis(10);
 
 /// A cheap handle. Changes are proposed in batches, one batch at a time.
 #[derive(Clone, Default)]
@@ -40,8 +36,7 @@ struct PendingUpdates {
     update_batcher: UpdateBatcher,
     /// Callers that wait for a change to be committed, in the order of the changes.
     waiting: VecDeque<(ChangeNumber, oneshot::Sender<()>)>,
-    /// When the changes that are not proposed yet began to wait.
-    queued_at: Option<Instant>,
+    schedule: Schedule,
     /// Cancelled when these changes are dropped.
     ended: CancellationToken,
 }
@@ -49,13 +44,18 @@ struct PendingUpdates {
 impl PendingUpdates {
     /// The update to propose now, or else when there will be one.
     fn take(&mut self) -> Result<(NodeRun, Update, CancellationToken), Option<Instant>> {
-        let due = self.queued_at.ok_or(None)? + LINGER_MAX;
-        if self.waiting.is_empty() && Instant::now() < due {
+        let now = Instant::now();
+        let due = self.due(now).ok_or(None)?;
+        if now < due {
             return Err(Some(due));
         }
         let update = self.update_batcher.poll_update().ok_or(None)?.clone();
-        self.queued_at.take_if(|_| self.update_batcher.waiting() == 0);
+        self.schedule.on_proposed(now, self.update_batcher.waiting());
         Ok((self.run, update, self.ended.clone()))
+    }
+
+    fn due(&self, now: Instant) -> Option<Instant> {
+        self.schedule.due(now, self.waiting.len())
     }
 }
 
@@ -76,8 +76,7 @@ impl Registrar {
     pub fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber> {
         let mut pending = self.pending_updates.lock();
         let pending = pending.as_mut().filter(|pending| pending.run == run)?;
-        if pending.queued_at.is_none() {
-            pending.queued_at = Some(Instant::now());
+        if pending.schedule.on_change(Instant::now(), &change) {
             self.changed.notify_one();
         }
         Some(pending.update_batcher.push(change))
@@ -97,10 +96,12 @@ impl Registrar {
                 // The receiver is there.
                 let _ = sender.send(());
             } else {
+                let now = Instant::now();
+                let due_before = pending.due(now);
                 // Nearly always at the end.
                 let behind = pending.waiting.partition_point(|(other, _)| *other <= change);
                 pending.waiting.insert(behind, (change, sender));
-                if pending.update_batcher.in_flight().is_none() {
+                if pending.update_batcher.in_flight().is_none() && pending.due(now) != due_before {
                     self.changed.notify_one();
                 }
             }
@@ -117,10 +118,20 @@ impl Registrar {
         })
     }
 
+    /// Causes a commit soon, unless one is in progress.
+    pub(crate) fn probe(&self, run: NodeRun) {
+        let is_idle = |pending: &PendingUpdates| pending.update_batcher.in_flight().is_none();
+        if self.pending_updates.lock().as_ref().is_some_and(is_idle) {
+            // No connection has this ID, so the commit changes nothing.
+            self.close(run, ConnectionId::from_random([0; ConnectionId::BYTES]));
+        }
+    }
+
     pub(crate) fn begin(&self, run: NodeRun) {
         let (update_batcher, waiting) = (UpdateBatcher::default(), VecDeque::new());
         let ended = CancellationToken::new();
-        let pending = PendingUpdates { run, update_batcher, waiting, queued_at: None, ended };
+        let pending =
+            PendingUpdates { run, update_batcher, waiting, schedule: Schedule::default(), ended };
         *self.pending_updates.lock() = Some(pending);
     }
 
@@ -166,13 +177,14 @@ impl Registrar {
 
     /// Proposes one update until its outcome is known.
     async fn commit(&self, proposals: &Proposals, run: NodeRun, update: &Update) -> Applied {
+        let started = Instant::now();
         let mut attempts = 0_u32;
         loop {
             let command = Command::Update { run, update: update.clone() };
             match proposals.propose(command, PROPOSAL_TIMEOUT).await {
                 Ok(Applied::Fenced) => return Applied::Fenced,
                 Ok(applied) => {
-                    self.on_committed(run);
+                    self.on_committed(run, started.elapsed());
                     return applied;
                 }
                 Err(error) => {
@@ -186,10 +198,11 @@ impl Registrar {
         }
     }
 
-    fn on_committed(&self, run: NodeRun) {
+    fn on_committed(&self, run: NodeRun, took: Duration) {
         let mut pending = self.pending_updates.lock();
         let Some(pending) = pending.as_mut().filter(|pending| pending.run == run) else { return };
         pending.update_batcher.on_committed();
+        pending.schedule.on_committed(Instant::now(), took, pending.waiting.len());
         let committed = pending.update_batcher.committed();
         while let Some((_, waiting)) =
             pending.waiting.pop_front_if(|(number, _)| *number <= committed)

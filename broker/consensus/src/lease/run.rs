@@ -15,7 +15,7 @@ use posthorn_config::node::ClusterSettings;
 use posthorn_fabric::{Fabric, Peer};
 use posthorn_proto::cluster::v1::BeatRequest;
 use posthorn_runtime::load::{Load, grid};
-use posthorn_types::ids::{ConnectionId, DiskId, NodeRun};
+use posthorn_types::ids::{DiskId, NodeRun};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
@@ -180,12 +180,9 @@ impl RunHolder {
             tokio::spawn(async move { proposals.hand_over().await });
         }
         match remedy {
-            // No connection has this ID, so the commit changes nothing.
-            Some(Remedy::Probe) if self.registrar.backlog() == 0 => {
-                self.registrar.close(run, ConnectionId::from_random([0; ConnectionId::BYTES]));
-            }
+            Some(Remedy::Probe) => self.registrar.probe(run),
             Some(Remedy::GiveUp) => self.run_lifecycle.on_fenced(run),
-            Some(Remedy::Probe) | None => (),
+            None => (),
         }
     }
 

@@ -46,7 +46,15 @@ pub struct EarlyJoins<H: Host> {
     leases: Arc<PublisherLeases<H>>,
     /// The last change that this node has told other runs of.
     last_told: Mutex<Option<(NodeRun, ChangeNumber)>>,
+    /// At most one for each open handshake and other run.
+    unsent: Mutex<Vec<Unsent>>,
     heard: Mutex<Heard>,
+}
+
+struct Unsent {
+    to: NodeRun,
+    joined: Joined,
+    told: Tally<bool>,
 }
 
 #[derive(Default)]
@@ -86,6 +94,7 @@ impl<H: Host> EarlyJoins<H> {
             members: members.clone(),
             leases: leases.clone(),
             last_told: Mutex::default(),
+            unsent: Mutex::default(),
             heard: Mutex::default(),
         })
     }
@@ -118,6 +127,10 @@ impl<H: Host> EarlyJoins<H> {
         let then = Once::new(then);
         let (late, log) = (then.share(), host.clone());
         host.after(ANSWER_MAX, move || {
+            // Waiting would cause a commit, although the changes can share a later one.
+            if !late.is_open() {
+                return;
+            }
             log.when_committed(run, Some(last), move |_| {
                 late.take().into_iter().for_each(|then| then(false));
             });
@@ -129,13 +142,31 @@ impl<H: Host> EarlyJoins<H> {
             }
             then.take().into_iter().for_each(|then| then(is_told));
         });
-        for other in others {
-            let told = told.split();
-            self.peers.call(other, 0, Rpc::Joined(joined.clone()), TIMEOUT, move |reply| {
+        for to in others {
+            self.queue(Unsent { to, joined: joined.clone(), told: told.split() });
+        }
+        told.finish();
+    }
+
+    /// Lets the other handshakes that are ready run first, so that their joins share packets.
+    fn queue(self: &Arc<Self>, join: Unsent) {
+        let mut unsent = self.unsent.lock();
+        let is_first = unsent.is_empty();
+        unsent.push(join);
+        drop(unsent);
+        if is_first {
+            let this = self.clone();
+            self.host.later(move || this.send_queued());
+        }
+    }
+
+    fn send_queued(&self) {
+        let unsent = mem::take(&mut *self.unsent.lock());
+        for Unsent { to, joined, told } in unsent {
+            self.peers.call(to, 0, Rpc::Joined(joined), TIMEOUT, move |reply| {
                 told.add(|all| *all &= is_done(&reply));
             });
         }
-        told.finish();
     }
 
     /// Replies once the early joins of `run`, this node's, are committed. `from` is told of all later ones.

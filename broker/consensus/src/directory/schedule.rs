@@ -1,0 +1,131 @@
+//! Decides when a run proposes its next update. A commit takes more CPU time than a handshake, so changes should share one.
+//!
+//! * A change that nobody waits for *lingers*, and shares the commit of the next handshake.
+//! * After a commit with many callers, the next update *gathers* as many, for a few milliseconds. A lone caller never waits for
+//!   others, unless it directly follows such a commit.
+//! * Gathering never extends the time for which a change lingers.
+
+use std::time::{Duration, Instant};
+
+use posthorn_cluster::update_batcher::Change;
+
+/// Short, because a crash can lose the user from `$connect` meanwhile, or repeat a `$disconnect`.
+const LINGER_MAX: Duration = Duration::from_millis(10);
+/// A join waits for its new topic unless all runs already know of it. The commit then only lets them free that memory.
+const TOPIC_LINGER_MAX: Duration = Duration::from_secs(1);
+const GATHER_MAX: Duration = Duration::from_millis(8);
+/// Gathering lasts at most as long as this many commits, so that it does not slow a cluster with fast commits.
+const GATHER_COMMITS_MAX: u32 = 2;
+/// With fewer callers, gathering saves too little.
+const CALLERS_MIN: usize = 4;
+/// With this many callers, the commit is a small part of their cost.
+const CALLERS_MAX: usize = 64;
+
+#[derive(Default)]
+pub(super) struct Schedule {
+    /// The latest time for the next update. `None` if all changes are proposed.
+    deadline: Option<Instant>,
+    gathering: Option<Gathering>,
+}
+
+#[derive(Clone, Copy)]
+struct Gathering {
+    callers: usize,
+    ends_at: Instant,
+}
+
+impl Schedule {
+    /// Returns true if the next update is now due earlier.
+    pub(super) fn on_change(&mut self, now: Instant, change: &Change) -> bool {
+        let is_new_topic = matches!(change, Change::Topic(topic) if topic.is_added);
+        let deadline = now + if is_new_topic { TOPIC_LINGER_MAX } else { LINGER_MAX };
+        let is_earlier = self.deadline.is_none_or(|before| deadline < before);
+        if is_earlier {
+            self.deadline = Some(deadline);
+        }
+        is_earlier
+    }
+
+    /// `left` changes did not fit into the update. They follow it at once.
+    pub(super) fn on_proposed(&mut self, now: Instant, left: usize) {
+        self.deadline = (left > 0).then_some(now);
+    }
+
+    /// `callers` have waited for this update or wait for the next.
+    pub(super) fn on_committed(&mut self, now: Instant, took: Duration, callers: usize) {
+        self.gathering = (callers >= CALLERS_MIN).then(|| Gathering {
+            callers: callers.min(CALLERS_MAX),
+            ends_at: now + GATHER_MAX.min(took * GATHER_COMMITS_MAX),
+        });
+    }
+
+    /// The time for the next update, if this many callers wait for it. `None` if there are no changes.
+    pub(super) fn due(&self, now: Instant, callers: usize) -> Option<Instant> {
+        let deadline = self.deadline?;
+        if callers == 0 {
+            return Some(deadline);
+        }
+        let gathering = self.gathering.filter(|gathering| callers < gathering.callers);
+        Some(deadline.min(gathering.map_or(now, |gathering| gathering.ends_at)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_cluster::directory::{Context, TopicChange};
+    use posthorn_types::ids::ConnectionId;
+    use posthorn_types::message::topic::TopicId;
+
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn only_a_new_topic_lingers_for_longer_than_10_ms() {
+        let now = Instant::now();
+        let id = ConnectionId::from_random([1; 16]);
+        let user = Change::Amended(id, Context::from(*b"ada"));
+        for urgent in [user, Change::Closed(id), topic(false)] {
+            let mut schedule = Schedule::default();
+            assert!(schedule.on_change(now, &topic(true)));
+            assert_eq!(schedule.due(now, 0), Some(now + TOPIC_LINGER_MAX));
+            assert!(schedule.on_change(now, &urgent));
+            assert!(!schedule.on_change(now, &topic(true)));
+            assert_eq!(schedule.due(now, 0), Some(now + 10 * MS));
+            schedule.on_committed(now + 9 * MS, 9 * MS, 20);
+            assert_eq!(schedule.due(now + 9 * MS, 1), Some(now + 10 * MS), "despite gathering");
+        }
+    }
+
+    #[test]
+    fn an_update_waits_briefly_for_as_many_callers_as_the_last_had() {
+        let now = Instant::now();
+        for (before, took, callers, wait) in [
+            (CALLERS_MIN - 1, MS, 1, Duration::ZERO),
+            (20, MS, 19, MS * GATHER_COMMITS_MAX),
+            (20, 100 * MS, 19, GATHER_MAX),
+            (20, MS, 20, Duration::ZERO),
+            (1000, MS, CALLERS_MAX, Duration::ZERO),
+        ] {
+            let mut schedule = Schedule::default();
+            schedule.on_committed(now, took, before);
+            schedule.on_change(now, &topic(true));
+            assert_eq!(schedule.due(now, callers), Some(now + wait), "{callers} of {before}");
+        }
+    }
+
+    #[test]
+    fn changes_that_did_not_fit_follow_at_once() {
+        let now = Instant::now();
+        let mut schedule = Schedule::default();
+        schedule.on_proposed(now, 1);
+        schedule.on_committed(now, MS, 20);
+        assert_eq!(schedule.due(now, 1), Some(now));
+        schedule.on_proposed(now, 0);
+        assert_eq!(schedule.due(now, 0), None);
+    }
+
+    fn topic(is_added: bool) -> Change {
+        Change::Topic(TopicChange { topic: TopicId(1), is_added })
+    }
+}
