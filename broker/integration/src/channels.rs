@@ -77,6 +77,18 @@ impl Channels {
         Channels { uri, egress, addresses, offset: chance() / 2, state }
     }
 
+    /// If the backend is busy, lets the other clients that are ready begin their calls, too. They then form a burst.
+    pub(super) async fn gather(&self) {
+        if self.calls_in_progress() > 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn calls_in_progress(&self) -> usize {
+        let state = self.state.lock();
+        state.open.values().map(|connection| connection.in_progress.load(Ordering::Relaxed)).sum()
+    }
+
     /// Of two random connections, takes the one with fewer calls in progress.
     pub(super) fn begin_call(&self) -> Call {
         let (now, state) = (Instant::now(), &mut *self.state.lock());

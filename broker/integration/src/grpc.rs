@@ -56,6 +56,7 @@ impl Grpc {
         gate: Arc<dyn Gate>,
         deadline: Option<Instant>,
     ) -> Result<Answer, CallError> {
+        self.channels.gather().await;
         let mut request = tonic::Request::new(Bytes::from(request_of(event).encode_to_vec()));
         if let Some(deadline) = deadline {
             request.set_timeout(rounded_up(deadline.saturating_duration_since(Instant::now())));
