@@ -8,6 +8,7 @@ mod audit;
 mod authentication;
 mod ban_orders;
 mod bans;
+mod bursts;
 mod busiest;
 mod call_headers;
 mod call_span;

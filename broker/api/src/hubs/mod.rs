@@ -15,7 +15,7 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, Version, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, head};
 use http_body_util::{BodyExt as _, Limited};
@@ -50,6 +50,7 @@ use tracing::info;
 
 use crate::attempt::Attempt;
 use crate::audit::{self, Audit};
+use crate::bursts::Bursts;
 use crate::call_span::{begin_http, end_http};
 use crate::http_request::{HttpRequest, named_type, with_unreached_cells};
 use crate::hubs::inputs::{GroupChange, group_of};
@@ -71,6 +72,7 @@ pub(super) struct Hubs {
     gateway: Arc<Gateway>,
     callers: Arc<Callers>,
     rejections: Arc<Rejections>,
+    bursts: Bursts,
     payload_bytes_max: usize,
     timeout: Duration,
 }
@@ -106,6 +108,7 @@ impl Hubs {
             gateway,
             callers,
             rejections,
+            bursts: Bursts::default(),
             payload_bytes_max,
             timeout: settings.post_timeout_ms.0,
         })
@@ -163,6 +166,10 @@ impl Hubs {
         let request = HttpRequest { head: &head, body, trace: span.context() };
         let unreached = self.gateway.cells.unreached(&stage.identity.api_id, &stage.identity.name);
         let unreached = unreached.filter(|_| operation.is_for_many());
+        let is_publish = matches!(operation, Operation::Send(_)) && operation.is_for_many();
+        // The requests of an HTTP/2 connection already arrive together.
+        let gathers = is_publish && head.version < Version::HTTP_2;
+        let _in_progress = if gathers { Some(self.bursts.gather().await) } else { None };
         let done = self.perform(principal, stage, operation, query, request).await;
         let response = done.inspect_err(on_refused).unwrap_or_else(Refusal::into_response);
         end_http(span, response.status());
