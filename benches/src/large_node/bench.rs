@@ -19,6 +19,7 @@ use super::observer::Longest;
 use super::options::LargeNode;
 use super::publishers::Publishers;
 use super::results::Results;
+use super::stages::Stages;
 use super::{LARGE, NODES, deployments, hub};
 use crate::report::{Figure, count};
 use crate::usage::{cpu_time, process, resident_bytes};
@@ -38,6 +39,7 @@ pub struct Bench<'a> {
     gauges: [watch::Receiver<Gauges>; 3],
     /// Of all nodes, in the current phase.
     longest: Longest,
+    stages: [Stages; 3],
     dialing: JoinSet<()>,
     pub cluster: Cluster,
 }
@@ -73,6 +75,7 @@ impl<'a> Bench<'a> {
             bystanders: Bystanders::connect(&cluster, options.bystanders).await?,
             gauges: NODES.map(|node| gauges::follow(cluster.node(node).at("admin"))),
             longest: Longest::default(),
+            stages: Default::default(),
             dialing: JoinSet::new(),
             cluster,
         })
@@ -169,6 +172,7 @@ impl<'a> Bench<'a> {
         let named = |(time, site): &(Duration, String)| (*time, format!("node {node}, {site}"));
         self.longest.polls.extend(longest.polls.iter().map(named));
         self.longest.locks.extend(longest.locks.iter().map(named));
+        self.stages[node] = longest.stages.clone();
         Ok(())
     }
 
@@ -181,10 +185,13 @@ impl<'a> Bench<'a> {
     }
 
     pub async fn report_longest(&mut self) -> io::Result<()> {
-        let Longest { polls, locks } = self.take_longest().await?;
+        let Longest { polls, locks, .. } = self.take_longest().await?;
         if !self.options.no_probes {
             self.results.add_longest("  longest poll", polls);
             self.results.add_longest("  longest hold of a lock", locks);
+            for node in self.cluster.running() {
+                self.results.add_cores(node, &self.stages[node]);
+            }
         }
         Ok(())
     }

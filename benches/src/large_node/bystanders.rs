@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -64,6 +64,7 @@ struct Shared {
     ids: [Vec<String>; 3],
     closed: [AtomicU32; 3],
     turns: AtomicU32,
+    unscheduled: AtomicU64,
     /// Posts on their way, by text.
     awaited: Mutex<HashMap<String, oneshot::Sender<Instant>>>,
 }
@@ -92,6 +93,15 @@ impl Bystanders {
         self.shared.closed[node].load(Ordering::Relaxed)
     }
 
+    pub fn ids_at(&self, node: usize) -> &[String] {
+        &self.shared.ids[node]
+    }
+
+    /// The number of messages that have reached bystanders outside a schedule.
+    pub fn unscheduled(&self) -> u64 {
+        self.shared.unscheduled.load(Ordering::Relaxed)
+    }
+
     /// Begins visits at these nodes, and posts to their bystanders. Posts enter at the two small nodes.
     pub fn schedule(&self, nodes: &'static [usize]) -> Schedule {
         let (running, stopped) = oneshot::channel();
@@ -116,6 +126,8 @@ impl Shared {
             if let Some(awaited) = self.awaited.lock().remove(&text) {
                 // The post may have timed out.
                 let _ = awaited.send(Instant::now());
+            } else {
+                self.unscheduled.fetch_add(1, Ordering::Relaxed);
             }
         }
         self.closed[node].fetch_add(1, Ordering::Relaxed);

@@ -6,6 +6,7 @@
 //! The run fails if a connection ends, a copy is dropped before the ending, or a node pauses. It also fails unless each client gets
 //! each accepted message once, in the order of its publisher.
 
+mod backends;
 mod bench;
 mod bystanders;
 mod crowd;
@@ -20,6 +21,7 @@ mod observer;
 pub mod options;
 mod publishers;
 mod results;
+mod stages;
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -72,6 +74,7 @@ async fn run_phases(bench: &mut Bench<'_>) -> io::Result<()> {
     }
     broadcast(bench).await?;
     list_busiest(bench).await?;
+    backends::measure(bench).await?;
     if bench.options.ending != Ending::None {
         end(bench).await?;
     }

@@ -1,7 +1,7 @@
-//! Finds the longest polls and holds of locks in a node, in processor time of their thread.
+//! Finds the longest polls and holds of locks in a node, in processor time of their thread, and passes all times to `stages`.
 //!
 //! That clock needs a system call, so a thread reads it only once in `PRECISION`, and at the end of a longer section. A result is
-//! too long by at most `PRECISION`.
+//! too long by at most `PRECISION`. Tasks are often preempted in system calls, so their polls always read the clock.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -13,11 +13,16 @@ use parking_lot::Mutex;
 use posthorn_types::probe::{self, Clocks, Observer, Section, Site};
 use serde::{Deserialize, Serialize};
 
+use super::stages::{Stages, Sums};
+
 pub const PRECISION: Duration = Duration::from_micros(200);
 const PRECISION_NS: u64 = PRECISION.as_nanos() as u64;
 
-static STOPWATCH: LazyLock<Stopwatch> =
-    LazyLock::new(|| Stopwatch { started: Instant::now(), longest_ns: Mutex::default() });
+static STOPWATCH: LazyLock<Stopwatch> = LazyLock::new(|| Stopwatch {
+    started: Instant::now(),
+    longest_ns: Mutex::default(),
+    sums: Sums::new(),
+});
 
 thread_local! {
     /// The last reading of both clocks.
@@ -29,11 +34,14 @@ thread_local! {
 pub struct Longest {
     pub polls: Vec<(Duration, String)>,
     pub locks: Vec<(Duration, String)>,
+    pub stages: Stages,
 }
 
 struct Stopwatch {
     started: Instant,
-    longest_ns: Mutex<BTreeMap<(Section, Site), u64>>,
+    /// By whether the section holds a lock, and by its place.
+    longest_ns: Mutex<BTreeMap<(bool, Site), u64>>,
+    sums: Sums,
 }
 
 pub fn install() {
@@ -44,33 +52,50 @@ pub fn install() {
 pub fn take() -> Longest {
     let (all, mut longest) =
         (std::mem::take(&mut *STOPWATCH.longest_ns.lock()), Longest::default());
-    for ((section, site), time_ns) in all {
-        let list = match section {
-            Section::Poll => &mut longest.polls,
-            Section::Lock => &mut longest.locks,
-        };
+    longest.stages = STOPWATCH.sums.take();
+    for ((is_lock, site), time_ns) in all {
+        let list = if is_lock { &mut longest.locks } else { &mut longest.polls };
         list.push((Duration::from_nanos(time_ns), format!("{}:{}", site.file(), site.line())));
     }
     longest
 }
 
+impl Stopwatch {
+    fn wall_ns(&self) -> u64 {
+        self.started.elapsed().as_nanos() as u64
+    }
+}
+
 impl Observer for Stopwatch {
-    fn on_begin(&self) -> Clocks {
-        let wall_ns = self.started.elapsed().as_nanos() as u64;
-        let fresh = BASELINE.get().filter(|baseline| wall_ns - baseline.wall_ns < PRECISION_NS);
-        Clocks { wall_ns, ..fresh.unwrap_or_else(|| renew_baseline(wall_ns)) }
+    fn on_begin(&self, section: Section) -> Clocks {
+        let wall_ns = self.wall_ns();
+        if !matches!(section, Section::Task(_))
+            && let Some(baseline) = BASELINE.get()
+            && wall_ns - baseline.wall_ns < PRECISION_NS
+        {
+            return Clocks { wall_ns, ..baseline };
+        }
+        let baseline = renew_baseline(wall_ns);
+        Clocks { wall_ns: self.wall_ns(), ..baseline }
     }
 
     fn on_end(&self, section: Section, site: Site, began: Clocks) {
-        let wall_ns = self.started.elapsed().as_nanos() as u64;
-        let elapsed_ns = wall_ns - began.wall_ns;
-        if elapsed_ns < PRECISION_NS {
-            return;
+        let wall_ns = self.wall_ns();
+        let mut used_ns = wall_ns - began.wall_ns;
+        if used_ns >= PRECISION_NS || matches!(section, Section::Task(_)) {
+            used_ns = used_ns.min(renew_baseline(wall_ns).processor_ns - began.processor_ns);
         }
-        let used_ns = renew_baseline(wall_ns).processor_ns - began.processor_ns;
-        let mut all = self.longest_ns.lock();
-        let longest_ns = all.entry((section, site)).or_default();
-        *longest_ns = used_ns.min(elapsed_ns).max(*longest_ns);
+        self.sums.add(section, site, Duration::from_nanos(used_ns));
+        if used_ns >= PRECISION_NS {
+            let is_lock = matches!(section, Section::Lock(_) | Section::SharedLock);
+            let mut all = self.longest_ns.lock();
+            let longest_ns = all.entry((is_lock, site)).or_default();
+            *longest_ns = used_ns.max(*longest_ns);
+        }
+    }
+
+    fn on_task_ended(&self, address: usize) {
+        self.sums.on_task_ended(address);
     }
 }
 
@@ -100,6 +125,6 @@ mod tests {
         let [(time, site)] = &take().locks[..] else { panic!("expected one hold") };
         assert_eq!(*site, format!("{}:{line}", file!()));
         assert!((work..work * 40).contains(time), "{time:?}");
-        assert_eq!(take(), Longest::default());
+        assert_eq!(take().locks, []);
     }
 }

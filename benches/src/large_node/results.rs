@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use super::bystanders::{Attempts, Latencies};
 use super::observer::PRECISION;
 use super::publishers::Outcomes;
+use super::stages::Stages;
 use crate::report::{Figure, count};
 
-/// The number of places that are shown for polls, and for locks.
+/// The number of places that are shown for polls, for locks, and for serial stages.
 const SITES_MAX: usize = 3;
 
 pub struct Results<'a> {
@@ -69,6 +70,19 @@ impl Results<'_> {
             let what = if place == 0 { what } else { "    next" };
             self.add(what, format!("{:.2} ms", time.as_secs_f64() * 1e3), site);
         }
+    }
+
+    pub fn add_cores(&mut self, node: usize, Stages { total, busiest }: &Stages) {
+        let Some((most, _)) = busiest.first() else { return };
+        let share = |(time, name): &(Duration, String)| {
+            format!("{:.1} % {name}", 100.0 * time.div_duration_f64(*total))
+        };
+        let shares: Vec<_> = busiest.iter().take(SITES_MAX).map(share).collect();
+        self.add(
+            format!("  cores that node {node} could use"),
+            format!("{:.1}", total.div_duration_f64(*most)),
+            format!("of {total:.2?}: {}", shares.join(", ")),
+        );
     }
 
     /// Fails the run at its end unless the number is 0.

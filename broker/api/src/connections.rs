@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use posthorn_auth::principal::Verb;
 use posthorn_auth::scope::Scope;
+use posthorn_base::probed::probed;
 use posthorn_config::api::LegacyCall;
 use posthorn_config::node::ApiSettings;
 use posthorn_engine::delivery::wire::answers::encode_session;
@@ -129,7 +130,7 @@ impl Connections {
             headers,
             answers,
         };
-        tokio::spawn(posts.run(request.into_inner()));
+        tokio::spawn(probed(posts.run(request.into_inner())));
         Ok(Response::new(ReceiverStream::new(answered)))
     }
 

@@ -15,17 +15,23 @@ pub type Site = &'static Location<'static>;
 
 /// Gets both calls for a section on the same thread. Sections may overlap in any order.
 pub trait Observer: Sync {
-    fn on_begin(&self) -> Clocks;
+    fn on_begin(&self, section: Section) -> Clocks;
     fn on_end(&self, section: Section, site: Site, began: Clocks);
+    /// A [`Section::Task`] is dropped. Another one may get its address.
+    fn on_task_ended(&self, address: usize);
 }
 
 /// The kind of work that a probe measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Section {
-    /// One poll of a task, or one job.
+    /// One job, or one poll of a client's task.
     Poll,
-    /// One hold of a lock, without the wait for it.
-    Lock,
+    /// One poll of the task at this address.
+    Task(usize),
+    /// One exclusive hold of the lock at this address, without the wait for it.
+    Lock(usize),
+    /// One hold of a lock that other readers may hold, too.
+    SharedLock,
 }
 
 /// The observer's clocks when a section began.
@@ -48,6 +54,11 @@ pub fn install(observer: &'static dyn Observer) {
     IS_OBSERVED.store(true, Ordering::Relaxed);
 }
 
+#[inline]
+pub fn observer() -> Option<&'static dyn Observer> {
+    if IS_OBSERVED.load(Ordering::Relaxed) { OBSERVER.get().copied() } else { None }
+}
+
 impl Probe {
     /// Measures a poll or a job, and reports it with the caller's location.
     #[inline]
@@ -58,8 +69,7 @@ impl Probe {
 
     #[inline]
     pub fn begin(section: Section, site: Site) -> Probe {
-        let observer = if IS_OBSERVED.load(Ordering::Relaxed) { OBSERVER.get() } else { None };
-        let begun = observer.map(|observer| (section, site, observer.on_begin()));
+        let begun = observer().map(|observer| (section, site, observer.on_begin(section)));
         Probe { begun, _same_thread: PhantomData }
     }
 }

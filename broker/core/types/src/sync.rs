@@ -2,6 +2,7 @@
 
 use std::ops::{Deref, DerefMut};
 use std::panic::Location;
+use std::ptr;
 
 use crate::probe::{Probe, Section};
 
@@ -31,7 +32,7 @@ impl<T> Mutex<T> {
     #[inline]
     #[track_caller]
     pub fn lock(&self) -> MutexGuard<'_, T> {
-        Held::new(self.0.lock())
+        Held::new(self.0.lock(), Section::Lock(ptr::from_ref(self).addr()))
     }
 
     pub fn get_mut(&mut self) -> &mut T {
@@ -51,21 +52,21 @@ impl<T> RwLock<T> {
     #[inline]
     #[track_caller]
     pub fn read(&self) -> RwLockReadGuard<'_, T> {
-        Held::new(self.0.read())
+        Held::new(self.0.read(), Section::SharedLock)
     }
 
     #[inline]
     #[track_caller]
     pub fn write(&self) -> RwLockWriteGuard<'_, T> {
-        Held::new(self.0.write())
+        Held::new(self.0.write(), Section::Lock(ptr::from_ref(self).addr()))
     }
 }
 
 impl<G> Held<G> {
     #[inline]
     #[track_caller]
-    fn new(guard: G) -> Held<G> {
-        Held { guard, _probe: Probe::begin(Section::Lock, Location::caller()) }
+    fn new(guard: G, section: Section) -> Held<G> {
+        Held { guard, _probe: Probe::begin(section, Location::caller()) }
     }
 }
 
