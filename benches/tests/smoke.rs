@@ -35,10 +35,12 @@ scenarios! {
     large_node_survives_a_kill: "large-node --reliable --ending kill" => LARGE_NODE,
     large_node_survives_a_drain: "large-node --reliable --ending drain" => LARGE_NODE,
     large_node_times_deployments: "large-node --reliable --deployments 3" => ["until live", "kept their connection"],
+    large_node_survives_a_kill_with_many_workers: "large-node --reliable --ending kill --workers 32" => LARGE_NODE,
     large_node_works_with_sockets: "large-node --reliable --sockets" => LARGE_NODE,
 }
 
-const LARGE_NODE: [&str; 3] = ["deliveries of", "a post, until received", "kept their connection"];
+const LARGE_NODE: [&str; 5] =
+    ["posts from", "could use", "deliveries of", "a post, until received", "kept their connection"];
 
 #[test]
 fn every_scenario_has_a_test() {

@@ -85,7 +85,7 @@ impl Sums {
         }
         let mut busiest = self.take_threads();
         for ((kind, site), time) in by_site {
-            busiest.push((time, format!("{kind} {}:{}", site.file(), site.line())));
+            busiest.push((time, format!("{kind} {}:{}", file_of(site), site.line())));
         }
         busiest.sort_unstable_by(|one, other| other.cmp(one));
         Stages { total, busiest }
@@ -102,6 +102,12 @@ impl Sums {
         }
         times
     }
+}
+
+/// The path of a library's file begins with the name of the library.
+fn file_of(site: Site) -> &'static str {
+    let in_registry = site.file().split_once("/registry/src/");
+    in_registry.and_then(|(_, path)| path.split_once('/')).map_or(site.file(), |(_, path)| path)
 }
 
 /// Returns a thread's name and CPU time, unless it has ended.

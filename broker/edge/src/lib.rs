@@ -45,6 +45,7 @@ use posthorn_types::connection::compression::Agreement;
 use posthorn_types::probe::Probe;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -62,6 +63,8 @@ use crate::transport::Transport;
 use crate::transport::tcp::OverTcp;
 
 const BACKLOG: u32 = 4096;
+/// One task that accepts clients keeps this many workers busy. A new client wakes all such tasks, so more would only cost time.
+const WORKERS_PER_ACCEPTOR: usize = 8;
 /// Protocols offered over TLS (ALPN). A WebSocket handshake is an HTTP/1.1 request.
 pub const PROTOCOLS: &[&str] = &["http/1.1"];
 
@@ -144,6 +147,21 @@ impl Edge {
     pub async fn serve(
         self: Arc<Edge>,
         listener: TcpListener,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) {
+        let workers = tokio::runtime::Handle::current().metrics().num_workers();
+        let listener = Arc::new(listener);
+        let acceptor =
+            |_| probed(self.clone().accept_all(listener.clone(), tasks.clone(), stop.clone()));
+        let acceptors: JoinSet<()> =
+            (0..workers.div_ceil(WORKERS_PER_ACCEPTOR)).map(acceptor).collect();
+        acceptors.join_all().await;
+    }
+
+    async fn accept_all(
+        self: Arc<Edge>,
+        listener: Arc<TcpListener>,
         tasks: TaskTracker,
         stop: CancellationToken,
     ) {

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::common::Common;
 use super::control::{self, ControlService};
+use super::lane::LANES_MAX;
 use super::peering::{Established, IntroductionError, Watch, introduce_as_acceptor};
 use super::planes::Plane;
 use super::posts::{PostService, Sessions};
@@ -21,7 +22,7 @@ use super::{endpoint, locate};
 
 /// Open streams per posts connection. The old stream of a lane may still be open while the new one
 /// starts.
-const POSTS_STREAMS_MAX: u32 = 16;
+const POSTS_STREAMS_MAX: u32 = 2 * LANES_MAX as u32;
 /// Clients whose bytes one peer may relay, beyond two for each connection of this node. Further ones wait.
 const CLIENTS_STREAMS_MIN: u32 = 16 * 1024;
 

@@ -8,13 +8,14 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
-use posthorn_runtime::telemetry::{Label as _, Purpose};
+use posthorn_runtime::telemetry::Label as _;
 use quinn::Endpoint;
 use tokio::time::{Instant, timeout_at};
 
 use super::accept::holder_of;
 use super::common::Common;
 use super::control::{self, CallError};
+use super::endpoint::Dialing;
 use super::hello::{PeerIdentity, Rejection};
 use super::link::{DialError, connect, introduce, resolve};
 use super::locate;
@@ -80,7 +81,7 @@ async fn ask_one(
     deadline: Instant,
 ) -> Result<PeerAnswer, CallError> {
     let name = common.settings.cluster.to_string();
-    let connection = connect(common, endpoint, Purpose::Control, false, address, &name);
+    let connection = connect(common, endpoint, Dialing::CONTROL, address, &name);
     let connection = timeout_at(deadline, connection).await.map_err(|_| DialError::Deadline)??;
     let deadline = deadline + allowance(&connection);
     let node = holder_of(&connection, &common.tls_identity()).map_err(|cause| {

@@ -19,6 +19,7 @@ use super::round_trips::RoundTrips;
 use super::settings::FabricSettings;
 use super::socket::Routes;
 use super::tls::TlsIdentity;
+use super::width::Width;
 
 /// Queued requests to drop connections. A connection whose task falls further behind closes, to be
 /// safe.
@@ -26,6 +27,7 @@ const DROP_WISHES: usize = 64;
 
 pub(super) struct Common {
     pub(super) settings: FabricSettings,
+    pub(super) width: Width,
     /// Random, new for each process.
     pub(super) process: u64,
     /// The data directory that this process holds. Set once the directory is open.
@@ -77,6 +79,7 @@ impl Common {
         let versions = settings.versions;
         let control_plane = settings.control_plane.clone().unwrap_or_else(Handle::current);
         Common {
+            width: Width::of(settings.workers),
             settings,
             process,
             disk: OnceLock::new(),

@@ -18,7 +18,7 @@ use tokio::time::{Sleep, sleep_until};
 
 use super::common::{Common, Tasks};
 use super::idle_links::QUIET;
-use super::planes::{self, Ids, Plane};
+use super::planes::{self, Ids, Place, Plane};
 use super::settings::FabricSettings;
 use super::socket::ForwardingSocket;
 use super::udp::Udp;
@@ -53,7 +53,16 @@ const STRANGERS_STREAMS: u32 = 1;
 #[derive(Clone)]
 pub(super) struct Endpoints {
     pub(super) control: Endpoint,
-    pub(super) data: Endpoint,
+    data: Vec<Endpoint>,
+}
+
+/// The kind of connection to dial.
+#[derive(Clone, Copy)]
+pub(super) struct Dialing {
+    pub(super) purpose: Purpose,
+    pub(super) is_quiet: bool,
+    /// Selects the endpoint for data at both ends.
+    pub(super) shard: u8,
 }
 
 /// Runs the tasks that quinn spawns in their plane, and tracks them, so that closing the fabric waits for them too.
@@ -66,6 +75,11 @@ struct TrackedRuntime {
 #[derive(Debug)]
 struct QuietTimer(Pin<Box<Sleep>>);
 
+impl Dialing {
+    pub(super) const CONTROL: Dialing =
+        Dialing { purpose: Purpose::Control, is_quiet: false, shard: 0 };
+}
+
 impl Endpoints {
     /// Must be called inside the runtime of the workers.
     pub(super) fn bind(
@@ -73,33 +87,44 @@ impl Endpoints {
         crypto: QuicServerConfig,
         reset_seed: &[u8; 32],
     ) -> io::Result<Endpoints> {
-        let (control, data) = planes::bind(common.settings.listen)?;
-        let data = match data {
-            Ok(data) => Udp::new(data, true)?,
+        let (control, data) = planes::bind(common.settings.listen, common.width.shards)?;
+        let data: Vec<_> = match data {
+            Ok(data) => {
+                data.into_iter().map(|socket| Udp::new(socket, true)).collect::<io::Result<_>>()?
+            }
             Err(error) => {
                 tracing::info!(%error, "the workers get no UDP socket: Raft's thread receives for them");
-                Udp::new(control.try_clone()?, false)?
+                vec![Udp::new(control.try_clone()?, false)?]
             }
         };
         let server = server_config(&common.settings, Plane::Control, crypto);
-        let endpoint = |plane, udp| {
-            let (config, id_key) = endpoint_config(plane, reset_seed);
+        let shards = data.len() as u8;
+        let endpoint = |number, udp| {
+            let place = Place { number, shards };
+            let (config, id_key) = endpoint_config(place, reset_seed);
             let (routes, metrics) = (common.routes.clone(), common.metrics.clone());
-            let control_ids = Ids::new(Plane::Control, id_key);
-            let socket = Arc::new(ForwardingSocket::new(udp, plane, control_ids, routes, metrics)?);
-            let runtime = Arc::new(TrackedRuntime { tasks: common.tasks.clone(), plane });
+            let ids = Ids::new(place, id_key);
+            let socket = Arc::new(ForwardingSocket::new(udp, place, ids, routes, metrics)?);
+            let runtime =
+                Arc::new(TrackedRuntime { tasks: common.tasks.clone(), plane: place.plane() });
             Endpoint::new_with_abstract_socket(config, Some(server.clone()), socket, runtime)
         };
         let _entered = common.tasks.control_plane.enter();
-        let control = endpoint(Plane::Control, Udp::new(control, true)?)?;
-        Ok(Endpoints { control, data: endpoint(Plane::Data, data)? })
+        let control = endpoint(0, Udp::new(control, true)?)?;
+        let data = (1..).zip(data).map(|(number, udp)| endpoint(number, udp));
+        Ok(Endpoints { control, data: data.collect::<io::Result<_>>()? })
     }
 
-    pub(super) fn of(&self, plane: Plane) -> &Endpoint {
+    pub(super) fn of(&self, plane: Plane, shard: u8) -> &Endpoint {
         match plane {
             Plane::Control => &self.control,
-            Plane::Data => &self.data,
+            Plane::Data => &self.data[usize::from(shard) % self.data.len()],
         }
+    }
+
+    pub(super) fn into_all(self) -> impl Iterator<Item = (Plane, Endpoint)> {
+        let data = self.data.into_iter().map(|endpoint| (Plane::Data, endpoint));
+        data.chain([(Plane::Control, self.control)])
     }
 }
 
@@ -124,8 +149,7 @@ pub(super) fn server_config(
 
 pub(super) fn client_config(
     settings: &FabricSettings,
-    purpose: Purpose,
-    is_quiet: bool,
+    Dialing { purpose, is_quiet, shard }: Dialing,
     crypto: QuicClientConfig,
 ) -> ClientConfig {
     let mut transport = transport(settings, purpose, is_quiet);
@@ -135,7 +159,7 @@ pub(super) fn client_config(
         .keep_alive_interval(Some(settings.keep_alive * if is_quiet { QUIET } else { 1 }));
     let mut config = ClientConfig::new(Arc::new(crypto));
     config.transport_config(Arc::new(transport));
-    config.initial_dst_cid_provider(Arc::new(move || Plane::of(purpose).first_id()));
+    config.initial_dst_cid_provider(Arc::new(move || Plane::of(purpose).first_id(shard)));
     config
 }
 
@@ -169,14 +193,14 @@ fn transport(settings: &FabricSettings, purpose: Purpose, is_quiet: bool) -> Tra
 /// stateless resets (RFC 9000, 10.3), so it can reset the old connections at once. Otherwise
 /// peers would have to wait for the idle timeout.
 /// Also returns the key of the connection IDs.
-fn endpoint_config(plane: Plane, reset_seed: &[u8; 32]) -> (EndpointConfig, u64) {
+fn endpoint_config(place: Place, reset_seed: &[u8; 32]) -> (EndpointConfig, u64) {
     let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, reset_seed);
     let cid_seed = ring::hmac::sign(&reset_key, b"posthorn connection ids");
     let mut cid_key = [0; 8];
     cid_key.copy_from_slice(&cid_seed.as_ref()[..8]);
     let cid_key = u64::from_le_bytes(cid_key);
     let mut config = EndpointConfig::new(Arc::new(reset_key));
-    config.cid_generator(move || Box::new(Ids::new(plane, cid_key)));
+    config.cid_generator(move || Box::new(Ids::new(place, cid_key)));
     (config, cid_key)
 }
 

@@ -8,7 +8,8 @@
 //!
 //! Frequent keep-alives go to five peers. Between dozens of nodes, they would take more processor time than the clients do.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ use posthorn_runtime::telemetry::Purpose;
 use posthorn_types::ids::{DiskId, NodeId};
 use quinn::Connection;
 
-/// Unused connections that stay open, for each purpose.
+/// Peers whose unused connections stay open, for each purpose.
 pub(super) const KEPT: usize = 5;
 
 /// The times of a quiet connection are this many times as long.
@@ -30,17 +31,17 @@ const EXPIRY_MARGIN_S: u64 = 2 * 24 * 60 * 60;
 
 type PeerId = (NodeId, DiskId);
 
-/// The peers that this node has dialed and is connected to.
+/// The peers that this node has dialed and is connected to, with the number of connections.
 #[derive(Default)]
 pub(super) struct OpenLinks {
-    control: Mutex<BTreeSet<PeerId>>,
-    posts: Mutex<BTreeSet<PeerId>>,
+    control: Mutex<BTreeMap<PeerId, usize>>,
+    posts: Mutex<BTreeMap<PeerId, usize>>,
 }
 
 /// An entry of [`OpenLinks`], until it is dropped.
 pub(super) struct OpenLink<'links> {
     /// None for relayed clients, which may be silent for hours.
-    peers: Option<&'links Mutex<BTreeSet<PeerId>>>,
+    peers: Option<&'links Mutex<BTreeMap<PeerId, usize>>>,
     peer: PeerId,
 }
 
@@ -78,8 +79,14 @@ pub(super) async fn unanswered(connection: &Connection, silence_max: Duration) {
 }
 
 impl OpenLinks {
-    pub(super) fn is_next_quiet(&self, purpose: Purpose) -> bool {
-        purpose == Purpose::Posts && self.posts.lock().len() >= KEPT
+    pub(super) fn is_next_quiet(&self, purpose: Purpose, peer: PeerId) -> bool {
+        let posts = self.posts.lock();
+        purpose == Purpose::Posts && posts.keys().filter(|other| **other != peer).count() >= KEPT
+    }
+
+    /// The number of peers with a connection for posts.
+    pub(super) fn posted_peers(&self) -> usize {
+        self.posts.lock().len()
     }
 
     pub(super) fn add(&self, purpose: Purpose, peer: PeerId) -> OpenLink<'_> {
@@ -89,7 +96,7 @@ impl OpenLinks {
             Purpose::Clients => None,
         };
         if let Some(peers) = peers {
-            peers.lock().insert(peer);
+            *peers.lock().entry(peer).or_default() += 1;
         }
         OpenLink { peers, peer }
     }
@@ -115,8 +122,13 @@ impl OpenLink<'_> {
 
 impl Drop for OpenLink<'_> {
     fn drop(&mut self) {
-        if let Some(peers) = self.peers {
-            peers.lock().remove(&self.peer);
+        if let Some(peers) = self.peers
+            && let Entry::Occupied(mut count) = peers.lock().entry(self.peer)
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
         }
     }
 }

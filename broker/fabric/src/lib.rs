@@ -7,13 +7,13 @@
 //!            call, open_upload                             ControlService
 //!   Fabric ---------------------> Link (control) =====> acceptor ----------->
 //!      |      post                                                PostService
-//!      +------------> 4 lanes --> Link (posts)   =====> sessions ----------->
+//!      +--------------> lanes --> Links (posts)  =====> sessions ----------->
 //! ```
 //!
 //! Invariants:
 //!
 //! * The certificate identifies the peer. Both sides check it on each connection.
-//! * Each peer has one connection for control calls and one for posts, so that bulk traffic never delays a
+//! * Each peer has one connection for control calls and others for posts (see `width`), so that bulk traffic never delays a
 //!   heartbeat. They also have separate sockets and threads (see `planes`).
 //! * A call fails with `Unreachable` only if nothing was sent. A post fails with `NotSent` only if it will
 //!   never be delivered.
@@ -52,6 +52,7 @@ mod tests;
 mod tls;
 mod traffic;
 mod udp;
+mod width;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -77,7 +78,6 @@ pub use lane::{LANES, PostError, PostRefused};
 pub use link::DialError;
 use link::Link;
 use parking_lot::{Mutex, RwLock};
-use planes::Plane;
 use posthorn_runtime::telemetry::{FabricMetrics, Purpose};
 use posthorn_types::ids::{CellId, DiskId, NodeId};
 use posts::{Lanes, Sessions};
@@ -171,8 +171,7 @@ impl Fabric {
         let Some(endpoints) = self.endpoints.lock().clone() else { return Ok(()) };
         let sessions = Sessions::new(&self.common, posts.clone(), getrandom::u64()?);
         let acceptor = Arc::new(Acceptor::new(&self.common, control, posts, sessions));
-        for plane in [Plane::Control, Plane::Data] {
-            let endpoint = endpoints.of(plane).clone();
+        for (plane, endpoint) in endpoints.into_all() {
             self.common.tasks.spawn(plane, acceptor.clone().run(plane, endpoint));
         }
         Ok(())
@@ -180,6 +179,11 @@ impl Fabric {
 
     pub fn local_address(&self) -> SocketAddr {
         self.local
+    }
+
+    /// The order keys below this number together use all lanes to a peer.
+    pub fn lanes(&self) -> usize {
+        self.common.width.lanes
     }
 
     /// The identity that this node presents to peers.
@@ -314,6 +318,7 @@ impl Fabric {
     }
 
     /// Posts a frame. Frames with the same order key reach the peer's service in the order of these calls.
+    /// The peer's fabric answers an empty frame itself.
     ///
     /// Never waits. `reply` gets exactly one result, at most a few milliseconds after the deadline. While the peer is
     /// unreachable, frames wait in its lanes until their deadlines. The first frame for a later incarnation of the peer
@@ -389,7 +394,7 @@ impl Fabric {
         self.common.closing.cancel();
         // The tasks of the lanes end once no sender is left.
         self.peers.write().clear();
-        for endpoint in endpoints.into_iter().flat_map(|both| [both.data, both.control]) {
+        for (_, endpoint) in endpoints.into_iter().flat_map(Endpoints::into_all) {
             endpoint.close(CloseCode::Done.into(), b"closed");
         }
         self.common.tasks.running.close();
@@ -420,10 +425,11 @@ impl Fabric {
         if peers.len() >= self.common.settings.limits.peers_max {
             return Err(DialError::TooManyPeers);
         }
-        let control = Link::start(&self.common, &endpoints, peer, Purpose::Control);
-        let clients = Link::start(&self.common, &endpoints, peer, Purpose::Clients);
-        let posts = Link::start(&self.common, &endpoints, peer, Purpose::Posts);
-        let lanes = Lanes::start(&self.common, &posts, peer.node, &peer.address);
+        let link = |purpose, number| Link::start(&self.common, &endpoints, peer, purpose, number);
+        let control = link(Purpose::Control, 0);
+        let clients = link(Purpose::Clients, 0);
+        let posts = (0..self.common.width.shards).map(|number| link(Purpose::Posts, number));
+        let lanes = Lanes::start(&self.common, posts.collect(), peer);
         let tasks = Arc::new(PeerTasks { control, clients, lanes });
         peers.insert(key, tasks.clone());
         Ok(tasks)

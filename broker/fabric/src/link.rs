@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::Peer;
 use super::common::Common;
 use super::contacts::Contact;
-use super::endpoint::{self, Endpoints};
+use super::endpoint::{self, Dialing, Endpoints};
 use super::hello::Rejection;
 use super::idle_links::{InUse, OpenLink, QUIET, Users, UsersHandle, expire_soon, unanswered};
 use super::peering::{Established, IntroductionError, Watch, introduce_as_dialer};
@@ -97,6 +97,7 @@ enum LinkState {
 struct LinkTask {
     common: Arc<Common>,
     endpoint: Endpoint,
+    shard: u8,
     node: NodeId,
     disk: DiskId,
     /// Where the peer was last seen.
@@ -112,17 +113,23 @@ struct LinkTask {
 }
 
 impl Link {
+    /// `number` counts the links to this peer that have the same purpose.
     pub(super) fn start(
         common: &Arc<Common>,
         endpoints: &Endpoints,
         &Peer { node, disk, .. }: &Peer,
         purpose: Purpose,
+        number: u8,
     ) -> Link {
+        // The first links of different pairs of nodes use different shards.
+        let pair = node.0.wrapping_add(common.settings.node.0);
+        let shard = (pair % 128) as u8 + number;
         let (wanted, demands) = mpsc::channel(1);
         let (publisher, state) = watch::channel(LinkState::Down);
         let task = LinkTask {
             common: common.clone(),
-            endpoint: endpoints.of(Plane::of(purpose)).clone(),
+            endpoint: endpoints.of(Plane::of(purpose), shard).clone(),
+            shard,
             node,
             disk,
             contact: common.contacts.watch(node, disk),
@@ -183,7 +190,8 @@ impl Link {
 impl LinkTask {
     async fn run(mut self) {
         while let Some(address) = self.wanted.recv().await {
-            self.is_quiet = self.common.open_links.is_next_quiet(self.purpose);
+            self.is_quiet =
+                self.common.open_links.is_next_quiet(self.purpose, (self.node, self.disk));
             match self.dial(&address).await {
                 Ok(established) => self.hold(established).await,
                 Err(error) => self.fail(error).await,
@@ -331,9 +339,8 @@ impl LinkTask {
 
     async fn dial_one(&self, address: SocketAddr) -> Result<Established, DialError> {
         let name = self.common.settings.cluster.node_name(self.node);
-        let connection =
-            connect(&self.common, &self.endpoint, self.purpose, self.is_quiet, address, &name)
-                .await?;
+        let dialing = Dialing { purpose: self.purpose, is_quiet: self.is_quiet, shard: self.shard };
+        let connection = connect(&self.common, &self.endpoint, dialing, address, &name).await?;
         let established = introduce(&self.common, connection, self.node).await?;
         if established.peer.disk != self.disk {
             established.connection.close(CloseCode::Done.into(), b"another data directory");
@@ -394,14 +401,13 @@ pub(super) async fn resolve(
 pub(super) async fn connect(
     common: &Common,
     endpoint: &Endpoint,
-    purpose: Purpose,
-    is_quiet: bool,
+    dialing: Dialing,
     address: SocketAddr,
     name: &str,
 ) -> Result<Connection, DialError> {
     let verdict = Verdict::default();
-    let crypto = common.tls_identity().client_config(&[alpn(purpose)], verdict.clone())?;
-    let config = endpoint::client_config(&common.settings, purpose, is_quiet, crypto);
+    let crypto = common.tls_identity().client_config(&[alpn(dialing.purpose)], verdict.clone())?;
+    let config = endpoint::client_config(&common.settings, dialing, crypto);
     common.routes.add(address);
     let connecting = endpoint.connect_with(config, address, name)?;
     connecting.await.map_err(|error| from_handshake(&error, verdict.get().copied()))

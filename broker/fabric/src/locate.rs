@@ -13,7 +13,7 @@ use quinn::{Connection, Endpoint};
 use tokio::time::{Instant, timeout_at};
 
 use super::common::Common;
-use super::endpoint;
+use super::endpoint::{self, Dialing};
 use super::link::{DialError, from_handshake};
 use super::round_trips::allowance;
 use super::tls::Verdict;
@@ -48,7 +48,7 @@ async fn connect(common: &Common, address: SocketAddr) -> Result<Connection, Dia
     let protocols = [LOCATE, alpn(Purpose::Control)];
     let verdict = Verdict::default();
     let crypto = common.tls_identity().client_config(&protocols, verdict.clone())?;
-    let config = endpoint::client_config(settings, Purpose::Control, false, crypto);
+    let config = endpoint::client_config(settings, Dialing::CONTROL, crypto);
     let connecting = endpoint.connect_with(config, address, &settings.cluster.to_string())?;
     connecting.await.map_err(|error| from_handshake(&error, verdict.get().copied()))
 }

@@ -1,7 +1,8 @@
-//! Two QUIC endpoints share the node's UDP port: one on the control thread, and one for data, which the workers drive.
+//! Several QUIC endpoints share the node's UDP port: one on the control thread, and the *shards* for data, which the workers drive.
 //!
-//! The connection IDs of the data endpoint begin with a mark, and so does the first ID that it chooses for a peer. Linux reads
-//! that mark, and gives each datagram to the socket of its endpoint. So neither waits for the other's thread, and a firewall
+//! The connection IDs of a shard begin with a mark, and so does the first ID that it chooses for a peer. The next byte, modulo
+//! the number of the receiver's shards, selects one of them. So nodes need not know each other's number. Linux reads
+//! these bytes, and gives each datagram to the socket of its endpoint. So none waits for another's thread, and a firewall
 //! sees one port. A node of an earlier release sets no mark: its connections are accepted by the control endpoint.
 //!
 //! Invariants:
@@ -13,6 +14,7 @@
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
+use std::ops::Range;
 use std::time::Duration;
 
 use posthorn_runtime::telemetry::Purpose;
@@ -35,9 +37,17 @@ pub(super) enum Plane {
     Data,
 }
 
+/// One of a node's endpoints.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Place {
+    /// The control endpoint has the number 0, and the shards follow.
+    pub(super) number: u8,
+    pub(super) shards: u8,
+}
+
 /// Makes the connection IDs of an endpoint. A node's next process recognizes them, because it has the same key.
 pub(super) struct Ids {
-    mark: &'static [u8],
+    place: Place,
     signed: HashedConnectionIdGenerator,
 }
 
@@ -49,24 +59,13 @@ impl Plane {
         }
     }
 
-    /// The endpoints that must see a datagram. `control` makes the IDs of the control endpoint.
-    pub(super) fn of_datagram(datagram: &[u8], control: &Ids) -> &'static [Plane] {
-        let is_long = datagram.first().is_some_and(|flags| flags & IS_LONG != 0);
-        let id = datagram.get(if is_long { LONG_ID_AT } else { SHORT_ID_AT }..).unwrap_or_default();
-        let is_own = |id: &[u8]| control.validate(&ConnectionId::new(id)).is_ok();
-        if id.starts_with(&MARK) {
-            &[Plane::Data]
-        } else if is_long || id.get(..control.cid_len()).is_none_or(is_own) {
-            &[Plane::Control]
-        } else {
-            // It may be a stateless reset, which has random bytes instead of an ID.
-            &[Plane::Control, Plane::Data]
+    /// The ID to which a new connection of this shard sends its first packets.
+    pub(super) fn first_id(self, shard: u8) -> ConnectionId {
+        let mut id = RandomConnectionIdGenerator::new(16).generate_cid();
+        if self == Plane::Data {
+            id[0] = shard;
         }
-    }
-
-    /// The ID to which a new connection sends its first packets.
-    pub(super) fn first_id(self) -> ConnectionId {
-        marked(self.mark(), &RandomConnectionIdGenerator::new(16).generate_cid())
+        marked(self.mark(), &id)
     }
 
     fn mark(self) -> &'static [u8] {
@@ -77,24 +76,59 @@ impl Plane {
     }
 }
 
+impl Place {
+    pub(super) fn plane(self) -> Plane {
+        if self.number == 0 { Plane::Control } else { Plane::Data }
+    }
+
+    /// The number of the endpoint whose IDs have this byte after the mark.
+    fn selected_by(self, byte: u8) -> u8 {
+        1 + byte % self.shards
+    }
+}
+
 impl Ids {
-    pub(super) fn new(plane: Plane, key: u64) -> Ids {
-        Ids { mark: plane.mark(), signed: HashedConnectionIdGenerator::from_key(key) }
+    pub(super) fn new(place: Place, key: u64) -> Ids {
+        Ids { place, signed: HashedConnectionIdGenerator::from_key(key) }
+    }
+
+    /// The numbers of the node's endpoints that must see a datagram.
+    pub(super) fn endpoints_of(&self, datagram: &[u8]) -> Range<u8> {
+        let is_long = datagram.first().is_some_and(|flags| flags & IS_LONG != 0);
+        let id = datagram.get(if is_long { LONG_ID_AT } else { SHORT_ID_AT }..).unwrap_or_default();
+        let is_own = |id: &[u8]| self.signed.validate(&ConnectionId::new(id)).is_ok();
+        if let Some([byte, ..]) = id.strip_prefix(&MARK) {
+            let number = self.place.selected_by(*byte);
+            number..number + 1
+        } else if is_long || id.get(..self.signed.cid_len()).is_none_or(is_own) {
+            0..1
+        } else {
+            // It may be a stateless reset, which has random bytes instead of an ID.
+            0..self.place.shards + 1
+        }
     }
 }
 
 impl ConnectionIdGenerator for Ids {
     fn generate_cid(&mut self) -> ConnectionId {
-        marked(self.mark, &self.signed.generate_cid())
+        let plane = self.place.plane();
+        loop {
+            // The first byte is random and signed, so it cannot be overwritten.
+            let id = self.signed.generate_cid();
+            if plane == Plane::Control || self.place.selected_by(id[0]) == self.place.number {
+                return marked(plane.mark(), &id);
+            }
+        }
     }
 
     fn validate(&self, id: &ConnectionId) -> Result<(), InvalidCid> {
-        let signed = id.strip_prefix(self.mark).filter(|_| id.len() == self.cid_len());
+        let signed =
+            id.strip_prefix(self.place.plane().mark()).filter(|_| id.len() == self.cid_len());
         self.signed.validate(&ConnectionId::new(signed.ok_or(InvalidCid)?))
     }
 
     fn cid_len(&self) -> usize {
-        self.mark.len() + self.signed.cid_len()
+        self.place.plane().mark().len() + self.signed.cid_len()
     }
 
     fn cid_lifetime(&self) -> Option<Duration> {
@@ -106,13 +140,16 @@ fn marked(mark: &[u8], id: &ConnectionId) -> ConnectionId {
     ConnectionId::new(&[mark, id].concat())
 }
 
-/// Returns the socket of the control endpoint, and that of the data endpoint if the system can tell their datagrams apart.
-pub(super) fn bind(listen: SocketAddr) -> io::Result<(UdpSocket, io::Result<UdpSocket>)> {
+/// Returns the socket of the control endpoint, and those of the shards if the system can tell their datagrams apart.
+pub(super) fn bind(
+    listen: SocketAddr,
+    shards: u8,
+) -> io::Result<(UdpSocket, io::Result<Vec<UdpSocket>>)> {
     // It may share its port only once it is bound. So binding fails if another process has the port.
     let control = unbound(listen)?;
     control.bind(&listen.into())?;
-    let data = share_port(&control);
-    Ok((control.into(), data.map(UdpSocket::from)))
+    let data = share_port(&control, shards);
+    Ok((control.into(), data))
 }
 
 fn unbound(listen: SocketAddr) -> io::Result<Socket> {
@@ -127,39 +164,58 @@ fn unbound(listen: SocketAddr) -> io::Result<Socket> {
 }
 
 #[cfg(target_os = "linux")]
-fn share_port(control: &Socket) -> io::Result<Socket> {
-    use nix::libc::{BPF_ABS, BPF_B, BPF_JA, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W};
-    use nix::libc::{sock_filter, sock_fprog};
+fn share_port(control: &Socket, shards: u8) -> io::Result<Vec<UdpSocket>> {
+    use nix::libc::sock_fprog;
     use nix::sys::socket::{setsockopt, sockopt};
 
-    // Returns the number of a socket, in the order in which they were bound. A jump skips that many steps.
-    let step = |code: u32, k: u32, (jt, jf)| sock_filter { code: code as u16, jt, jf, k };
-    let mut program = [
-        step(BPF_LD | BPF_B | BPF_ABS, 0, (0, 0)),
-        step(BPF_JMP | BPF_JSET, IS_LONG.into(), (0, 2)),
-        step(BPF_LD | BPF_W | BPF_ABS, LONG_ID_AT as u32, (0, 0)),
-        step(BPF_JMP | BPF_JA, 1, (0, 0)),
-        step(BPF_LD | BPF_W | BPF_ABS, SHORT_ID_AT as u32, (0, 0)),
-        step(BPF_JMP | BPF_JEQ, u32::from_be_bytes(MARK), (0, 1)),
-        step(BPF_RET, 1, (0, 0)),
-        step(BPF_RET, 0, (0, 0)),
-    ];
-    let program = sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
     let local = control.local_addr()?;
-    let data = unbound(local.as_socket().ok_or(io::ErrorKind::Unsupported)?)?;
     setsockopt(control, sockopt::ReusePort, &true)?;
-    setsockopt(&data, sockopt::ReusePort, &true)?;
-    data.bind(&local)?;
-    setsockopt(&data, sockopt::AttachReusePortCbpf, &program)?;
-    // A receiver joins datagrams of one sender unless their IP headers differ. A heartbeat would then wait among posts.
-    // Each call fails for the other version of IP.
-    let _ = data.ttl_v4().and_then(|hops| data.set_ttl_v4(hops.max(2) ^ 1));
-    let _ = data.unicast_hops_v6().and_then(|hops| data.set_unicast_hops_v6(hops.max(2) ^ 1));
-    Ok(data)
+    let mut sockets = Vec::new();
+    for number in 1..=u32::from(shards) {
+        let data = unbound(local.as_socket().ok_or(io::ErrorKind::Unsupported)?)?;
+        setsockopt(&data, sockopt::ReusePort, &true)?;
+        data.bind(&local)?;
+        // A receiver joins datagrams of one sender unless their IP headers differ. A heartbeat would then wait among posts.
+        // Each call fails for the other version of IP.
+        let distinct = |hops: u32| hops.max(2 * u32::from(shards)) ^ number;
+        let _ = data.ttl_v4().and_then(|hops| data.set_ttl_v4(distinct(hops)));
+        let _ = data.unicast_hops_v6().and_then(|hops| data.set_unicast_hops_v6(distinct(hops)));
+        sockets.push(data.into());
+    }
+    let mut program = selection_program(shards);
+    let program = sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
+    setsockopt(control, sockopt::AttachReusePortCbpf, &program)?;
+    Ok(sockets)
+}
+
+/// The program returns the number of a socket, in the order in which they were bound. For a truncated datagram, that is 0.
+#[cfg(target_os = "linux")]
+fn selection_program(shards: u8) -> Vec<nix::libc::sock_filter> {
+    use nix::libc::{
+        BPF_ABS, BPF_ADD, BPF_ALU, BPF_B, BPF_IMM, BPF_IND, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD,
+        BPF_LDX, BPF_MOD, BPF_RET, BPF_W, sock_filter,
+    };
+    const ACCUMULATOR: u32 = 0x10;
+
+    // A jump skips that many steps.
+    let step = |code: u32, k: u32, (jt, jf)| sock_filter { code: code as u16, jt, jf, k };
+    vec![
+        step(BPF_LDX | BPF_IMM, SHORT_ID_AT as u32, (0, 0)),
+        step(BPF_LD | BPF_B | BPF_ABS, 0, (0, 0)),
+        step(BPF_JMP | BPF_JSET, IS_LONG.into(), (0, 1)),
+        step(BPF_LDX | BPF_IMM, LONG_ID_AT as u32, (0, 0)),
+        step(BPF_LD | BPF_W | BPF_IND, 0, (0, 0)),
+        step(BPF_JMP | BPF_JEQ, u32::from_be_bytes(MARK), (1, 0)),
+        step(BPF_RET, 0, (0, 0)),
+        step(BPF_LD | BPF_B | BPF_IND, MARK.len() as u32, (0, 0)),
+        step(BPF_ALU | BPF_MOD, shards.into(), (0, 0)),
+        step(BPF_ALU | BPF_ADD, 1, (0, 0)),
+        step(BPF_RET | ACCUMULATOR, 0, (0, 0)),
+    ]
 }
 
 #[cfg(not(target_os = "linux"))]
-fn share_port(_: &Socket) -> io::Result<Socket> {
+fn share_port(_: &Socket, _: u8) -> io::Result<Vec<UdpSocket>> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
@@ -175,39 +231,46 @@ mod tests {
         [&[0xc0, 0, 0, 0, 1, id.len() as u8][..], &id, &[7; 20]].concat()
     }
 
-    fn datagrams() -> impl Iterator<Item = (Plane, Vec<u8>)> {
-        [Plane::Control, Plane::Data].into_iter().flat_map(|plane| {
-            let id = Ids::new(plane, 5).generate_cid();
-            [short(id), long(id), long(plane.first_id())].map(|datagram| (plane, datagram))
+    fn datagrams(shards: u8) -> impl Iterator<Item = (u8, Vec<u8>)> {
+        (0..=shards).flat_map(move |number| {
+            let place = Place { number, shards };
+            let id = Ids::new(place, 5).generate_cid();
+            // The dialer has more shards.
+            let first = place.plane().first_id(shards + number - 1);
+            [short(id), long(id), long(first)].map(|datagram| (number, datagram))
         })
     }
 
     #[test]
-    fn a_datagram_is_for_the_endpoint_of_its_id_and_a_reset_is_for_both() {
-        let control = Ids::new(Plane::Control, 5);
-        for (plane, datagram) in datagrams() {
-            assert_eq!(Plane::of_datagram(&datagram, &control), [plane]);
+    fn a_datagram_is_for_the_endpoint_of_its_id_and_a_reset_is_for_all() {
+        let ids = Ids::new(Place { number: 0, shards: 3 }, 5);
+        for (number, datagram) in datagrams(3) {
+            assert_eq!(ids.endpoints_of(&datagram), number..number + 1);
         }
         let reset = short(ConnectionId::new(&[1; 8]));
-        assert_eq!(Plane::of_datagram(&reset, &control), [Plane::Control, Plane::Data]);
+        assert_eq!(ids.endpoints_of(&reset), 0..4);
         for bytes in 0..8 {
-            assert_eq!(Plane::of_datagram(&reset[..bytes], &control), [Plane::Control]);
+            assert_eq!(ids.endpoints_of(&reset[..bytes]), 0..1);
         }
     }
 
     #[cfg(target_os = "linux")]
     #[test]
     fn the_kernel_selects_the_same_socket_and_no_other_node_gets_the_port() {
-        let (control, data) = bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let (data, address) = (data.unwrap(), control.local_addr().unwrap());
-        assert_eq!(bind(address).unwrap_err().kind(), io::ErrorKind::AddrInUse);
-        let (sender, mut buffer) = (UdpSocket::bind("127.0.0.1:0").unwrap(), [0; 64]);
-        for (plane, datagram) in datagrams().chain([(Plane::Control, vec![0x40])]) {
-            sender.send_to(&datagram, address).unwrap();
-            let socket = if plane == Plane::Data { &data } else { &control };
-            socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-            let bytes = socket.recv(&mut buffer).unwrap();
-            assert_eq!(buffer[..bytes], datagram);
+        for shards in [1, 3, 8] {
+            let (control, data) = bind("127.0.0.1:0".parse().unwrap(), shards).unwrap();
+            let address = control.local_addr().unwrap();
+            let sockets: Vec<_> = [control].into_iter().chain(data.unwrap()).collect();
+            assert_eq!(bind(address, shards).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+            let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
+            let mut buffer = [0; 64];
+            for (number, datagram) in datagrams(shards).chain([(0, vec![0x40])]) {
+                sender.send_to(&datagram, address).unwrap();
+                let socket = &sockets[usize::from(number)];
+                socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+                let bytes = socket.recv(&mut buffer).unwrap();
+                assert_eq!(buffer[..bytes], datagram);
+            }
         }
     }
 }

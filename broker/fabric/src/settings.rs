@@ -44,6 +44,8 @@ pub struct FabricSettings {
     pub cell: CellId,
     /// The runtime for control calls and their connections. Posts stay in the runtime that binds the fabric. None: that one.
     pub control_plane: Option<Handle>,
+    /// The threads of the runtime for posts.
+    pub workers: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -72,7 +74,7 @@ pub struct FabricLimits {
     /// rejected.
     pub lane_frames_max: usize,
     /// Bytes of frames held for a peer, either waiting or not yet acknowledged. Further posts are
-    /// rejected.
+    /// rejected. A node with many lanes allows this much for every four of them.
     pub lane_bytes_max: usize,
     /// Unanswered frames per lane. Further frames wait. The smaller limit of both sides applies.
     pub lane_unanswered_max: u64,
@@ -122,6 +124,7 @@ impl FabricSettings {
             generation: 0,
             cell: CellId::default(),
             control_plane: None,
+            workers: Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers()),
         }
     }
 
@@ -198,7 +201,7 @@ impl Default for FabricLimits {
     fn default() -> FabricLimits {
         FabricLimits {
             handshakes_max: 64,
-            connections_max: 1024,
+            connections_max: 4096,
             peers_max: 1024,
             streams_max: 256,
             call_bytes_max: 8 * 1024 * 1024,

@@ -3,7 +3,7 @@
 //!
 //! QUIC sees a copy as a datagram from the peer itself. So connections survive the break, and a carrier cannot read them.
 //!
-//! Each endpoint has such a socket (see `planes`). One that receives a datagram of the other hands it over.
+//! Each endpoint has such a socket (see `planes`). One that receives a datagram of another hands it over.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -15,16 +15,17 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use futures_util::task::AtomicWaker;
-use parking_lot::Mutex;
 use posthorn_cluster::paths::{Copies, Paths};
 use posthorn_runtime::telemetry::FabricMetrics;
+use posthorn_types::sync::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
 use super::carried_datagram::{Envelope, EnvelopeKey, is_envelope};
 use super::hello::ClusterId;
-use super::planes::{Ids, Plane};
+use super::planes::{Ids, Place, Plane};
 use super::udp::Udp;
+use super::width::SHARDS_MAX;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Datagrams that wait in an [`Inbox`]. Further ones are lost, and QUIC repeats them.
@@ -38,8 +39,8 @@ pub(super) struct Routes {
     paths: Mutex<Paths<SocketAddr>>,
     /// Without a cluster, there are only direct links.
     key: OnceLock<EnvelopeKey>,
-    /// By [`Plane`].
-    inboxes: [Inbox; 2],
+    /// By the number of the endpoint.
+    inboxes: [Inbox; 1 + SHARDS_MAX as usize],
 }
 
 /// The datagrams for an endpoint that were unpacked or handed over. Its socket is read only while there are none.
@@ -51,8 +52,8 @@ struct Inbox {
 
 pub(super) struct ForwardingSocket {
     inner: Arc<Udp>,
-    plane: Plane,
-    control_ids: Ids,
+    place: Place,
+    ids: Ids,
     is_v6: bool,
     routes: Arc<Routes>,
     /// When broken links were last reported, and their peers.
@@ -74,14 +75,14 @@ impl Routes {
 impl ForwardingSocket {
     pub(super) fn new(
         inner: Arc<Udp>,
-        plane: Plane,
-        control_ids: Ids,
+        place: Place,
+        ids: Ids,
         routes: Arc<Routes>,
         metrics: FabricMetrics,
     ) -> io::Result<ForwardingSocket> {
         let is_v6 = inner.socket().local_addr()?.is_ipv6();
         let reported = Mutex::new((Instant::now(), BTreeSet::new()));
-        Ok(ForwardingSocket { inner, plane, control_ids, is_v6, routes, reported, metrics })
+        Ok(ForwardingSocket { inner, place, ids, is_v6, routes, reported, metrics })
     }
 
     fn send_copies(&self, transmit: &Transmit<'_>, copies: &Copies<SocketAddr>) {
@@ -112,11 +113,11 @@ impl ForwardingSocket {
                 self.on_envelope(now, &buffer[range], meta);
                 continue;
             }
-            let planes = Plane::of_datagram(&buffer[range.clone()], &self.control_ids);
-            for other in planes.iter().filter(|plane| **plane != self.plane) {
-                self.pass_to(*other, &buffer[range.clone()], meta);
+            let numbers = self.ids.endpoints_of(&buffer[range.clone()]);
+            for other in numbers.clone().filter(|number| *number != self.place.number) {
+                self.pass_to(other, &buffer[range.clone()], meta);
             }
-            if !planes.contains(&self.plane) {
+            if !numbers.contains(&self.place.number) {
                 continue;
             }
             if kept < start {
@@ -139,14 +140,14 @@ impl ForwardingSocket {
         }
         self.routes.paths.lock().on_copy(now, address, sender, asks_for, datagram);
         let meta = RecvMeta { addr: self.native(address), ecn: None, ..*meta };
-        for plane in Plane::of_datagram(datagram, &self.control_ids) {
-            self.pass_to(*plane, datagram, &meta);
+        for number in self.ids.endpoints_of(datagram) {
+            self.pass_to(number, datagram, &meta);
         }
     }
 
-    fn pass_to(&self, plane: Plane, datagram: &[u8], meta: &RecvMeta) {
-        self.metrics.paths.datagrams_handed_over.increment((plane != self.plane).into());
-        let (inbox, len) = (&self.routes.inboxes[plane as usize], datagram.len());
+    fn pass_to(&self, number: u8, datagram: &[u8], meta: &RecvMeta) {
+        self.metrics.paths.datagrams_handed_over.increment((number != self.place.number).into());
+        let (inbox, len) = (&self.routes.inboxes[usize::from(number)], datagram.len());
         let mut datagrams = inbox.datagrams.lock();
         if datagrams.len() < INBOX_MAX && len <= DATAGRAM_BYTES_MAX {
             datagrams.push_back((RecvMeta { len, stride: len, ..*meta }, datagram.to_vec()));
@@ -188,7 +189,7 @@ impl AsyncUdpSocket for ForwardingSocket {
         if let Some(copies) = copies {
             self.send_copies(transmit, &copies);
         }
-        if self.plane == Plane::Control {
+        if self.place.plane() == Plane::Control {
             self.report(now);
         }
         Ok(())
@@ -200,7 +201,7 @@ impl AsyncUdpSocket for ForwardingSocket {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let (inbox, mut count) = (&self.routes.inboxes[self.plane as usize], 0);
+        let (inbox, mut count) = (&self.routes.inboxes[usize::from(self.place.number)], 0);
         inbox.reader.register(cx.waker());
         while count < buffers.len().min(metas.len())
             && let Some((meta, datagram)) = inbox.datagrams.lock().pop_front()

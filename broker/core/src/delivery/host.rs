@@ -42,8 +42,13 @@ pub type Responder = BoxThen<Answered>;
 pub trait Host: Sized + Send + Sync + 'static {
     /// The host's own part of each connection.
     type Attachment: Send + Sync;
-    /// The number of lanes to each run. [`Host::send`] takes its `lane` modulo this number.
+    /// The least number of lanes to each run.
     const LANES: u64;
+
+    /// The values of `lane` below this number together use all lanes of [`Host::send`]. It never changes.
+    fn lanes(&self) -> u64 {
+        Self::LANES
+    }
 
     fn now(&self) -> Instant;
 

@@ -160,6 +160,10 @@ impl Host for Driver {
     type Attachment = Attachment;
     const LANES: u64 = LANES as u64;
 
+    fn lanes(&self) -> u64 {
+        self.fabric.lanes() as u64
+    }
+
     fn now(&self) -> Instant {
         Instant::now()
     }

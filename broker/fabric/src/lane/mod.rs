@@ -30,8 +30,10 @@ pub(super) use codec::{Record, RecordDecoder};
 pub(super) use receiver::{ReceiverLane, UNREPORTED_BYTES_MAX};
 pub(super) use sender::{Held, SenderLane};
 
-/// The number of lanes to each peer. Part of the protocol: it must be the same on all nodes.
+/// The number of lanes that a node of any release accepts from a peer.
 pub const LANES: usize = 4;
+/// The number of lanes that it accepts from protocol version 6.
+pub(super) const LANES_MAX: usize = 32;
 
 /// A session starts with the lane's first frame. A new one starts if either process restarts or has
 /// forgotten the lane.

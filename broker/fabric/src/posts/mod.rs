@@ -1,15 +1,21 @@
 //! The tasks that transmit the frames of lanes over QUIC streams.
+//!
+//! A node with many workers adds lanes once the cluster uses protocol version 6. A key then either keeps its lane, or moves to
+//! a new one, which waits at a `fence`.
 
+mod fence;
 mod receiver;
 mod sender;
 mod service;
 mod stream;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use fence::Fence;
+use parking_lot::Mutex;
 use posthorn_base::count_limit::CountLimit;
-use posthorn_types::ids::NodeId;
+use posthorn_cluster::directory::VERSION_6;
 pub(super) use receiver::Sessions;
 use sender::{Inbox, LaneTask, Posted};
 pub use service::{PeerStream, PostService, Reply};
@@ -20,16 +26,24 @@ use super::common::Common;
 use super::lane::{Held, LANES, PostError, PostRefused};
 use super::link::Link;
 use super::planes::Plane;
-use crate::Destination;
+use crate::{Destination, Peer};
 
 /// Called once with the service's answer, or with how far the frame got. It must not block: it is called by the lane's
 /// task, or at once if the post is refused.
 pub type PostResponder = Box<dyn FnOnce(Result<Bytes, PostError>) + Send>;
 
+type Queue = mpsc::Sender<Posted>;
+
 /// The lanes to one peer.
 pub(super) struct Lanes {
     budget: Arc<Budget>,
-    queues: [mpsc::Sender<Posted>; LANES],
+    common: Arc<Common>,
+    links: Arc<[Link]>,
+    peer: Peer,
+    /// The lanes that are used until `all` is set. They start with their first frame.
+    first: Mutex<[Option<Queue>; LANES]>,
+    /// Set while `first` is locked, so that no frame enters its former lane behind a fence.
+    all: OnceLock<Vec<Queue>>,
     /// The first incarnation of the peer that was not given up.
     current: watch::Sender<u32>,
 }
@@ -43,29 +57,24 @@ pub(super) struct Budget {
 }
 
 impl Lanes {
-    pub(super) fn start(
-        common: &Arc<Common>,
-        link: &Link,
-        node: NodeId,
-        address: &Arc<str>,
-    ) -> Lanes {
+    pub(super) fn start(common: &Arc<Common>, links: Arc<[Link]>, peer: &Peer) -> Lanes {
         let limits = &common.settings.limits;
         let budget = Arc::new(Budget {
             frames_max: limits.lane_frames_max as u64,
-            bytes_max: limits.lane_bytes_max as u64,
+            // Each lane may have a window of records for standbys.
+            bytes_max: (limits.lane_bytes_max * common.width.lanes / LANES) as u64,
             frames: CountLimit::default(),
             bytes: CountLimit::default(),
         });
-        let current = watch::Sender::new(0);
-        let queues = std::array::from_fn(|lane| {
-            // The budget is the effective limit: it never accepts more frames than this.
-            let (queue, posted) = mpsc::channel(limits.lane_frames_max);
-            let inbox = Inbox { budget: budget.clone(), posted, current: current.subscribe() };
-            let task = LaneTask::new(common, link, inbox, node, lane, address.clone());
-            common.tasks.spawn(Plane::Data, task.run());
-            queue
-        });
-        Lanes { budget, queues, current }
+        Lanes {
+            budget,
+            common: common.clone(),
+            links,
+            peer: peer.clone(),
+            first: Mutex::default(),
+            all: OnceLock::new(),
+            current: watch::Sender::new(0),
+        }
     }
 
     /// Gives up all frames posted to this incarnation of the peer or an earlier one.
@@ -92,10 +101,9 @@ impl Lanes {
         if !self.budget.take(bytes) {
             return Err((PostRefused::LaneFull, reply));
         }
-        let lane = usize::try_from(order_key % LANES as u64).unwrap_or(0);
         let address = address.clone();
         let posted = Posted { address, frame, deadline: deadline.into_std(), incarnation, reply };
-        match self.queues[lane].try_send(posted) {
+        match self.with_queue(order_key, |queue| queue.try_send(posted)) {
             Ok(()) => Ok(()),
             Err(error) => {
                 self.budget.give_back(Held { frames: 1, bytes });
@@ -109,6 +117,40 @@ impl Lanes {
                 })
             }
         }
+    }
+
+    fn with_queue<T>(&self, order_key: u64, send: impl FnOnce(&Queue) -> T) -> T {
+        let lane_among = |lanes: usize| (order_key % lanes as u64) as usize;
+        if let Some(all) = self.all.get() {
+            return send(&all[lane_among(all.len())]);
+        }
+        let mut first = self.first.lock();
+        let lanes = self.common.width.lanes;
+        if lanes > LANES && *self.common.version.borrow() < VERSION_6 {
+            let lane = lane_among(LANES);
+            return send(first[lane].get_or_insert_with(|| self.spawn(lane, None)));
+        }
+        let queue_of = |lane: usize| match first[lane % LANES].clone() {
+            Some(queue) if lane < LANES => queue,
+            former => self.spawn(lane, former),
+        };
+        send(&self.all.get_or_init(|| (0..lanes).map(queue_of).collect())[lane_among(lanes)])
+    }
+
+    /// `former` has carried the keys of the new lane so far.
+    fn spawn(&self, lane: usize, former: Option<Queue>) -> Queue {
+        // The budget is the effective limit: it never accepts more frames than this.
+        let (queue, posted) = mpsc::channel(self.common.settings.limits.lane_frames_max);
+        let inbox = Inbox {
+            budget: self.budget.clone(),
+            posted,
+            current: self.current.subscribe(),
+            fence: former.map(|former| Fence { former, budget: self.budget.clone() }),
+        };
+        let Peer { node, address, .. } = self.peer.clone();
+        let task = LaneTask::new(&self.common, &self.links, inbox, node, lane, address);
+        self.common.tasks.spawn(Plane::Data, task.run());
+        queue
     }
 }
 

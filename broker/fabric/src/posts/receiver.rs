@@ -23,7 +23,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::super::common::Common;
 use super::super::hello::PeerIdentity;
-use super::super::lane::{Answer, LANES, LaneBroken, ReceiverLane, Record};
+use super::super::lane::{Answer, LANES_MAX, LaneBroken, ReceiverLane, Record};
 use super::super::planes::Plane;
 use super::super::wire::{CloseCode, read_message, write_message};
 use super::service::{PostService, Reply};
@@ -115,7 +115,7 @@ impl Sessions {
         };
         let key = (from.node, from.process, words.lane);
         let attach = Attach { words, streams: (send, recv) };
-        if key.2 as usize >= LANES {
+        if key.2 as usize >= LANES_MAX {
             return refuse(attach.streams);
         }
         let Some(task) = self.task(key, from) else { return refuse(attach.streams) };
@@ -135,7 +135,7 @@ impl Sessions {
         lanes.retain(|_, task| !task.is_closed());
         let (node, _, _) = key;
         let of_node = lanes.range((node, 0, 0)..=(node, u64::MAX, u32::MAX)).count();
-        if of_node >= PROCESSES_MAX * LANES {
+        if of_node >= PROCESSES_MAX * LANES_MAX {
             return None;
         }
         let (task, attaches) = mpsc::channel(ATTACHES_MAX);
@@ -297,7 +297,12 @@ impl ReceiverTask {
             let Some((sequence, frame)) = self.lane.on_record(record)? else { continue };
             frames += 1;
             let reply = Reply::new(sequence, self.answer_bytes_max, self.answers.clone());
-            self.sessions.service.on_frame(&self.from, frame, reply);
+            if frame.is_empty() {
+                // It is a fence.
+                reply.send(frame);
+            } else {
+                self.sessions.service.on_frame(&self.from, frame, reply);
+            }
             // One read may bring many frames with work for hundreds of connections each.
             take_turns().await;
         }

@@ -21,9 +21,10 @@ use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::super::common::Common;
 use super::super::idle_links::InUse;
-use super::super::lane::{Held, LaneBroken, PeerLimits, Record, SenderLane, Session};
+use super::super::lane::{Held, LaneBroken, PeerLimits, PostError, Record, SenderLane, Session};
 use super::super::link::{DialError, Link};
 use super::super::wire::{CloseCode, MessageError, read_message, write_message};
+use super::fence::Fence;
 use super::stream::{LaneStream, StreamEvent, StreamLost};
 use super::{Budget, PostResponder, wire_size};
 
@@ -51,11 +52,15 @@ pub(super) struct Inbox {
     pub(super) posted: mpsc::Receiver<Posted>,
     /// The first incarnation of the peer that was not given up.
     pub(super) current: watch::Receiver<u32>,
+    /// The lane passes it before its first attachment.
+    pub(super) fence: Option<Fence>,
 }
 
 pub(super) struct LaneTask {
     common: Arc<Common>,
-    link: Link,
+    links: Arc<[Link]>,
+    /// The index of the link of the latest attachment.
+    link: usize,
     /// Some while a frame or an answer is outstanding.
     in_use: Option<InUse>,
     inbox: Inbox,
@@ -105,6 +110,8 @@ enum AttachError {
     Lost(#[from] MessageError),
     #[error("{0}")]
     Connection(#[from] quinn::ConnectionError),
+    #[error("the fence got no answer: {0}")]
+    Fence(#[from] PostError),
     #[error("the peer did not answer")]
     TimedOut,
 }
@@ -124,7 +131,7 @@ enum Event {
 impl LaneTask {
     pub(super) fn new(
         common: &Arc<Common>,
-        link: &Link,
+        links: &Arc<[Link]>,
         inbox: Inbox,
         node: NodeId,
         number: usize,
@@ -133,13 +140,14 @@ impl LaneTask {
         let now = Instant::now();
         LaneTask {
             common: common.clone(),
-            link: link.clone(),
+            links: links.clone(),
+            link: 0,
             in_use: None,
             inbox,
             node,
             number,
             address,
-            posted: Vec::with_capacity(POSTED_MAX),
+            posted: Vec::new(),
             incarnation: 0,
             lane: SenderLane::new(common.settings.in_flight_limits()),
             charged: Held::default(),
@@ -227,7 +235,7 @@ impl LaneTask {
         });
         self.charged = held;
         if self.lane.is_idle() == self.in_use.is_some() {
-            self.in_use = (!self.lane.is_idle()).then(|| self.link.keep_open());
+            self.in_use = (!self.lane.is_idle()).then(|| self.links[self.link].keep_open());
         }
         if let Attachment::Detached { until, since } = self.attachment
             && !self.lane.is_idle()
@@ -251,6 +259,7 @@ impl LaneTask {
     }
 
     fn on_attached(&mut self, Attached { stream, session, received, peer_limits }: Attached) {
+        self.inbox.fence = None;
         let before = self.lane.session();
         let had_more = !self.lane.is_idle();
         if let Err(broken) = self.lane.on_attached(session, received, peer_limits) {
@@ -361,9 +370,13 @@ impl LaneTask {
 
     fn attach(&mut self) -> BoxFuture<'static, Result<Attached, AttachError>> {
         self.attempt += 1;
+        // A session continues on any connection.
+        self.link =
+            self.number % self.common.width.connections(self.common.open_links.posted_peers());
+        self.in_use = Some(self.links[self.link].keep_open());
         let attempt = attach(
             self.common.clone(),
-            self.link.clone(),
+            self.links[self.link].clone(),
             self.address.clone(),
             LaneAttach {
                 lane: u32::try_from(self.number).unwrap_or(u32::MAX),
@@ -375,6 +388,16 @@ impl LaneTask {
             self.lane.session().map(|session| (session, self.lane.seen())),
         );
         let time_max = self.common.settings.dial_timeout * 2;
+        let pass = |fence: Fence| {
+            fence.pass(self.address.clone(), self.incarnation, Instant::now() + time_max)
+        };
+        let passed = self.inbox.fence.clone().map(pass);
+        let attempt = async move {
+            if let Some(passed) = passed {
+                passed.await?;
+            }
+            attempt.await
+        };
         Box::pin(
             async move { timeout(time_max, attempt).await.unwrap_or(Err(AttachError::TimedOut)) },
         )

@@ -205,7 +205,7 @@ async fn a_post_at_its_deadline_reports_whether_it_may_have_arrived() {
     let (one, two) = (town.start(1), town.start(2));
     *two.service.manner.lock() = Manner::Hold;
     let short = Duration::from_millis(100);
-    let outcome = one.post_frame(&two.peer(), (1, 1), Bytes::new(), short);
+    let outcome = one.post_frame(&two.peer(), (1, 1), "frame".into(), short);
     let outcome = within(outcome).await.unwrap();
     // On a slow machine, there may not even be a connection by then.
     let expected = if two.service.posts.lock().is_empty() { outcome.clone() } else { unknown() };

@@ -8,6 +8,7 @@ mod strangers;
 mod tls_identity;
 mod translated;
 mod trust;
+mod widths;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -222,7 +222,7 @@ async fn only_the_latest_attachment_of_a_lane_is_served() {
     assert_eq!(second, first);
     // The previous attachment is ended, and one that arrives late is refused.
     within(recv.read_to_end(100)).await.unwrap_err();
-    for (lane, attempt) in [(0, 5), (4, 1)] {
+    for (lane, attempt) in [(0, 5), (crate::lane::LANES_MAX as u32, 1)] {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         let words = LaneAttach { lane, attempt, ..LaneAttach::default() };
         write_message(&mut send, &words).await.unwrap();

@@ -19,7 +19,18 @@ const STEPS: usize = 6;
 #[tokio::test(flavor = "multi_thread")]
 async fn members_of_large_groups_get_exactly_their_messages_if_their_node_is_killed() {
     let kill = async |cluster: &mut Cluster, _: &Clients| cluster.take(OWNER).kill().await;
-    fail_the_owner(kill, |_| ()).await;
+    fail_the_owner(&[], kill, |_| ()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes both processors with dozens of threads"]
+async fn members_get_exactly_their_messages_if_nodes_have_different_numbers_of_workers() {
+    let kill = async |cluster: &mut Cluster, _: &Clients| {
+        let dialed = r#"posthorn_fabric_connections_dialed_total{purpose="posts"}"#;
+        cluster.await_value(OWNER, dialed, |count| count >= 8.0).await;
+        cluster.take(OWNER).kill().await;
+    };
+    fail_the_owner(&[2, 32, 24], kill, |_| ()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -29,7 +40,7 @@ async fn members_of_large_groups_get_exactly_their_messages_if_their_node_is_fro
         cluster.node(OWNER).pause().await;
         clients.reconnect(present_clients());
     };
-    fail_the_owner(freeze, |cluster| cluster.node(OWNER).signal(Signal::SIGCONT)).await;
+    fail_the_owner(&[], freeze, |cluster| cluster.node(OWNER).signal(Signal::SIGCONT)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,11 +77,16 @@ async fn no_acknowledged_message_is_sent_again_after_a_drain() {
 
 /// Half of the clients are away, so they get all messages from their copies. The others acknowledge until the failure.
 async fn fail_the_owner(
+    workers: &[usize],
     fail: impl AsyncFnOnce(&mut Cluster, &Clients),
     recover: impl FnOnce(&Cluster),
 ) {
     let edge = "edge: { listen: \"{ip}:0\", recovery_timeout_s: 300 }\n";
-    let mut cluster = busy_cluster(3).settings(edge).start().await;
+    let mut cluster = busy_cluster(3).settings(edge).prepare();
+    for (node, count) in workers.iter().enumerate() {
+        cluster.equip(node, vec![("TOKIO_WORKER_THREADS".to_owned(), count.to_string())]);
+    }
+    cluster.bring_up(0..3).await;
     let plan = Plan { clients: CLIENTS, owners: &[OWNER], returns_at: &STANDBYS };
     let clients = Clients::connect(&cluster, &plan).await;
     let mut publishers = Publishers::new(&cluster, &STANDBYS, &clients);

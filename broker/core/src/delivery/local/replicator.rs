@@ -91,7 +91,7 @@ impl<H: Host> Replicator<H> {
             slices: slices.clone(),
             check_interval: settings.standby_timeout / CHECKS_IF_SILENT,
             // Further lanes make smaller requests, which pays only if threads are free for them.
-            lanes: (0..(settings.workers as u64 / 2).clamp(1, H::LANES))
+            lanes: (0..(settings.workers as u64 / 2).clamp(1, host.lanes()))
                 .map(|_| Mutex::default())
                 .collect(),
             silent: Mutex::default(),

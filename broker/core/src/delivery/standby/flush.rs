@@ -115,7 +115,7 @@ impl<H: Host> Flushes<H> {
                 return then(true);
             }
             let all = Tally::new(true, then);
-            for lane in 0..H::LANES {
+            for lane in 0..host.lanes() {
                 let all = all.split();
                 // A lane keeps its order, so the reply shows that all earlier requests have arrived.
                 let empty = PeerRequest::Records(run, Cow::default());

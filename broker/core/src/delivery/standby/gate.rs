@@ -218,7 +218,8 @@ impl<H: Host> PublishGate<H> {
             PromiseRequest { duration_ms: duration.as_millis() as u32, known: promise.known };
         let this = self.clone();
         // Records prefer the first lanes.
-        self.peers.call(run, H::LANES - 1, Rpc::Promise(request), PROMISE_MAX, move |reply| {
+        let lane = self.host.lanes() - 1;
+        self.peers.call(run, lane, Rpc::Promise(request), PROMISE_MAX, move |reply| {
             if reply.is_ok() {
                 return this.on_reply(run, now, reply);
             }

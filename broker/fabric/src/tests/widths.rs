@@ -1,0 +1,47 @@
+//! Tests of nodes with many workers.
+
+use posthorn_cluster::directory::VERSION_6;
+
+use super::*;
+
+fn start(town: &Town, node: u32, workers: usize) -> Node {
+    let mut settings = town.settings(node);
+    settings.workers = workers;
+    // Frames then wait in their lanes, where those of another lane could overtake them.
+    settings.limits.lane_unanswered_max = 1;
+    Node::start(settings)
+}
+
+#[tokio::test]
+async fn frames_keep_their_order_while_lanes_are_added_whatever_the_peers_workers() {
+    const COUNT: u64 = 100 * KEYS;
+    for workers in [2, 24, 64] {
+        let town = Town::new();
+        let one = start(&town, 1, 32);
+        let two = start(&town, 2, workers);
+        let mut series = Series::new();
+        let mut outcomes = series.post_many(&one, &two.peer(), COUNT / 2).await;
+        one.fabric.use_version(VERSION_6);
+        outcomes.extend(series.post_many(&one, &two.peer(), COUNT / 2).await);
+        outcomes.extend(series.outcomes(COUNT - outcomes.len() as u64).await);
+        assert_all_answered(outcomes, COUNT);
+        assert_in_order(&two.service.posts.lock(), COUNT);
+        assert_eq!(one.open(Purpose::Posts), 4);
+    }
+}
+
+#[tokio::test]
+async fn further_lanes_are_used_only_from_version_6() {
+    let town = Town::new();
+    let one = start(&town, 1, 32);
+    let two = start(&town, 2, 2);
+    for (version, lanes) in [(VERSION_6 - 1, LANES), (VERSION_6, one.fabric.lanes())] {
+        one.fabric.use_version(version);
+        for key in 0..100 {
+            one.post(&two.peer(), key, "frame").await.unwrap();
+        }
+        assert_eq!(two.fabric.common.lanes_served.len(), lanes);
+    }
+    one.fabric.give_up(NodeId(2), disk_of(NodeId(2)), 1);
+    within(two.fabric.given_up()).await;
+}
