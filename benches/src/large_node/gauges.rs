@@ -16,6 +16,7 @@ pub struct Gauges {
     /// The sum of all decreases of `protected`.
     pub copies_dropped: u64,
     pub copies: u64,
+    pub relayed: u64,
     pub pauses: u64,
 }
 
@@ -48,6 +49,7 @@ impl Gauges {
             protected,
             copies_dropped: self.copies_dropped + self.protected.saturating_sub(protected),
             copies: value("posthorn_connection_copies")?,
+            relayed: value("posthorn_clients_relayed")?,
             pauses: value("posthorn_pauses_total")?,
         })
     }

@@ -77,6 +77,7 @@ async fn run_phases(bench: &mut Bench<'_>) -> io::Result<()> {
     backends::measure(bench).await?;
     if bench.options.ending != Ending::None {
         end(bench).await?;
+        broadcast_again(bench).await?;
     }
     Ok(())
 }
@@ -121,7 +122,12 @@ async fn broadcast(bench: &mut Bench<'_>) -> io::Result<()> {
     let (schedule, meter) = (bench.bystanders.schedule(&[LARGE]), Meter::start(&bench.cluster));
     let (began, before) = (Instant::now(), bench.processor_times());
     bench.publishers.start(&bench.cluster).await;
-    bench.spend("broadcasting", Duration::from_secs(bench.options.broadcast_s)).await?;
+    if let Some(goal) = bench.options.unacknowledged {
+        let begun = || bench.publishers.accepted() + bench.publishers.running() as u64;
+        bench.wait("broadcasting", || Ok(Progress::of(begun(), goal))).await?;
+    } else {
+        bench.spend("broadcasting", Duration::from_secs(bench.options.broadcast_s)).await?;
+    }
     bench.finish_broadcasts().await?;
     let (elapsed, usage, deliveries) = (began.elapsed(), meter.stop(), bench.census()?.messages);
     let bytes = count(bench.options.payload_bytes.into());
@@ -154,8 +160,10 @@ async fn list_busiest(bench: &mut Bench<'_>) -> io::Result<()> {
 
 /// Broadcasts begin before the node ends, and continue until all connections have two copies again.
 async fn end(bench: &mut Bench<'_>) -> io::Result<()> {
-    bench.publishers.start(&bench.cluster).await;
-    await_broadcasts(bench).await?;
+    if bench.options.unacknowledged.is_none() {
+        bench.publishers.start(&bench.cluster).await;
+        await_broadcasts(bench).await?;
+    }
     bench.refresh_gauges().await?;
     bench.check_undisturbed();
     bench.publishers.set_pause(Duration::from_millis(bench.options.ending_pause_ms));
@@ -181,13 +189,40 @@ async fn end(bench: &mut Bench<'_>) -> io::Result<()> {
     await_protection(bench).await?;
     bench.results.add("  until all have two copies again", seconds(began.elapsed()), "");
 
-    await_broadcasts(bench).await?;
+    await_swaps(bench).await?;
+    bench.results.add("  until none is relayed", seconds(began.elapsed()), "");
+    await_protection(bench).await?;
     bench.finish_broadcasts().await?;
     bench.results.add_outcomes(&bench.publishers.take_outcomes());
     bench.results.add_latencies(schedule.finish().await?);
     report_peak_memory(bench);
     bench.refresh_gauges().await?;
     bench.report_longest().await
+}
+
+/// Shows whether the ending has made deliveries dearer for good.
+async fn broadcast_again(bench: &mut Bench<'_>) -> io::Result<()> {
+    let before = bench.processor_times();
+    let earlier = bench.census()?.messages;
+    bench.publishers.set_pause(Duration::ZERO);
+    bench.publishers.start(&bench.cluster).await;
+    bench.spend("broadcasting", Duration::from_secs(bench.options.broadcast_s)).await?;
+    bench.finish_broadcasts().await?;
+    let deliveries = bench.census()?.messages - earlier;
+    bench.results.add("deliveries afterwards", count(deliveries), "");
+    report_cost(bench, before, deliveries);
+    bench.results.add_outcomes(&bench.publishers.take_outcomes());
+    let memory = SURVIVORS.map(|node| bench.resident_bytes()[node] >> 20);
+    bench.results.add("  memory", format!("{memory:?} MiB"), format!("at the nodes {SURVIVORS:?}"));
+    Ok(())
+}
+
+async fn await_swaps(bench: &Bench<'_>) -> io::Result<()> {
+    let check = || {
+        let relayed = SURVIVORS.iter().map(|node| bench.gauges(*node).relayed).sum();
+        Ok(Progress::of(bench.remaining().saturating_sub(relayed), bench.remaining()))
+    };
+    bench.wait("ending relays", check).await
 }
 
 /// Waits until a broadcast that begins after this call is accepted.

@@ -35,6 +35,9 @@ pub struct LargeNode {
     /// How long they broadcast. With 0, each sends one message.
     #[arg(long, default_value_t = 10, default_value_if("smoke", "true", "1"))]
     pub broadcast_s: u64,
+    /// Makes this many broadcasts instead. The clients acknowledge none of them before they return.
+    #[arg(long, requires = "reliable")]
+    pub unacknowledged: Option<u64>,
     /// Deploys the clients' API this many times with 300 routes, before the broadcasts. With 0, it is in a file.
     #[arg(long, default_value_t = 0)]
     pub deployments: usize,
@@ -72,7 +75,8 @@ impl LargeNode {
     pub(super) fn shape(&self) -> Shape {
         let LargeNode { clients, publishers, payload_bytes, .. } = *self;
         let (is_reliable, has_probes) = (self.reliable, !self.no_probes);
-        Shape { clients, publishers, payload_bytes, is_reliable, has_probes }
+        let acknowledges_late = self.unacknowledged.is_some();
+        Shape { clients, publishers, payload_bytes, is_reliable, has_probes, acknowledges_late }
     }
 
     pub(super) fn copies(&self) -> u8 {

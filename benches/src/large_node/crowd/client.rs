@@ -42,6 +42,7 @@ pub struct Client {
     /// The task that last found nothing to read.
     waker: Option<Waker>,
     sequence_id: u32,
+    acknowledges: bool,
     unacknowledged: u8,
     acknowledge_at_ms: Option<NonZeroU32>,
     writes: u8,
@@ -77,6 +78,7 @@ impl Client {
             output: request.into_bytes().into(),
             waker: None,
             sequence_id: Row(&dial.row).sequence_id(),
+            acknowledges: !crowd.shape.acknowledges_late || Row(&dial.row).sequence_id() > 0,
             unacknowledged: 0,
             acknowledge_at_ms: None,
             // Slow clients block at different messages.
@@ -129,6 +131,9 @@ impl Client {
         if sequence_id > self.sequence_id {
             self.sequence_id = sequence_id;
             self.on_broadcast(beginning, bytes - r#""}"#.len());
+        }
+        if !self.acknowledges {
+            return;
         }
         self.unacknowledged += 1;
         let unacknowledged_bytes = usize::from(self.unacknowledged) * bytes;

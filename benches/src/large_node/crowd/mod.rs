@@ -33,6 +33,8 @@ pub struct Shape {
     pub payload_bytes: u32,
     pub is_reliable: bool,
     pub has_probes: bool,
+    /// A client acknowledges nothing at its first socket.
+    pub acknowledges_late: bool,
 }
 
 impl Crowd {

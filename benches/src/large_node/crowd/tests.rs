@@ -15,8 +15,14 @@ use super::stamp::Stamp;
 use super::{Crowd, Shape};
 use crate::large_node::link::Dial;
 
-const SHAPE: Shape =
-    Shape { clients: 2, publishers: 1, payload_bytes: 1000, is_reliable: true, has_probes: false };
+const SHAPE: Shape = Shape {
+    clients: 2,
+    publishers: 1,
+    payload_bytes: 1000,
+    is_reliable: true,
+    has_probes: false,
+    acknowledges_late: false,
+};
 
 #[test]
 fn messages_count_once_their_last_byte_has_arrived() {
