@@ -18,6 +18,7 @@ mod memory_listener;
 mod permits;
 mod proxy_protocol;
 mod recovery;
+mod relay;
 mod reply;
 mod request;
 mod returning;
@@ -281,7 +282,13 @@ impl Edge {
                 run(session, permits, &tasks);
             }
             Some(Recovered::Events(opened)) => run(opened.0, opened.1, &tasks),
-            Some(Recovered::Relayed(relay)) => drop(tasks.spawn(probed(relay))),
+            Some(Recovered::Relayed(relay)) => {
+                tasks.clone().spawn(probed(async move {
+                    if let Some((session, permits)) = relay.run(&self).await {
+                        run(session, permits, &tasks);
+                    }
+                }));
+            }
             None => (),
         }
     }
@@ -291,7 +298,8 @@ impl Edge {
         let tracker = tasks.clone();
         tasks.spawn(probed(async move {
             if let Some((session, permits)) = accept_relayed(&self, stream).await {
-                run(session, permits, &tracker);
+                let span = session.span();
+                tracker.spawn(probed(relay::owner::serve(session, permits)).instrument(span));
             }
         }));
     }

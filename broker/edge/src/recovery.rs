@@ -10,26 +10,25 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
 use posthorn_auth::scope::Scope;
 use posthorn_engine::delivery::{ConnectionHandle, later};
 use posthorn_engine::gateway::returning::Whereabouts;
 use posthorn_engine::sessions::recovery::Released;
 use posthorn_fabric::PeerStream;
-use posthorn_runtime::telemetry::{GaugeGuard, Refused};
+use posthorn_runtime::telemetry::Refused;
 use posthorn_session::encodings;
 use posthorn_session::histories::owed::notice_after_close;
 use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::compression::Agreement;
 use posthorn_types::ids::NodeRun;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::sync::Notify;
-use tokio_util::io::InspectReader;
 use tracing::info;
 
 use crate::Edge;
 use crate::following::{self, Signal};
 use crate::guard::ConnectionGuard;
 use crate::permits::Permits;
+use crate::relay::Relay;
 use crate::reply::{Reply, refuse};
 use crate::request::switching_protocols;
 use crate::returning::Returning;
@@ -51,21 +50,17 @@ const ANSWER_MAX: Duration = Duration::from_secs(3);
 const PROLONGATIONS_MAX: usize = 12;
 const PROLONGATION: Duration = Duration::from_secs(1);
 /// Maximum time for a client to read that its connection cannot be recovered.
-const REFUSAL_MAX: Duration = Duration::from_secs(5);
+pub(super) const REFUSAL_MAX: Duration = Duration::from_secs(5);
 /// Maximum time for a peer to send the header of a relayed client.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A drain spreads the ends of its relays over this time for each of its own connections, like its default window.
-const CUT_INTERVAL: Duration = Duration::from_micros(200);
-/// Buffer for each direction of a relayed client.
-const RELAY_BYTES: usize = 4096;
 
 pub(super) enum Recovered<S> {
     /// This node owns the connection.
     Here(Box<(Task<WebSocket<S>>, Permits)>),
     /// The same, for a new connection with server-sent events.
     Events(Box<(Task<Events<S>>, Permits)>),
-    /// Relays the client's bytes until the client or the owner has closed the stream.
-    Relayed(BoxFuture<'static, ()>),
+    /// Another node owns the connection.
+    Relayed(Box<Relay<S>>),
 }
 
 /// Why a connection of this node cannot continue with another socket.
@@ -120,6 +115,7 @@ where
     if let Some(balancer) = &edge.balancer {
         (client.taker, client.is_crowded) = (edge.gateway.lease().held(), balancer.is_crowded());
     }
+    client.relay = edge.gateway.lease().held();
     let (began, mut is_first) = (Instant::now(), true);
     let waiting = edge.gateway.returning.begin();
     let refusal = loop {
@@ -147,9 +143,9 @@ where
                     match following::read_signal(&mut answered.stream, &mut answered.first).await {
                         Signal::None => {
                             permits.handshake = None;
-                            return Some(Recovered::Relayed(relay(
-                                edge, stream, answered, permits,
-                            )));
+                            let Answered { stream: owner, first } = answered;
+                            let relay = Relay { client, socket: stream, owner, first, permits };
+                            return Some(Recovered::Relayed(Box::new(relay)));
                         }
                         Signal::Deferred => break Refusal::Deferred,
                         Signal::Moved => {
@@ -202,6 +198,8 @@ async fn release(
     if !handle.is_over()
         && let Some(released) = handle.attachment.recover().await
     {
+        // After a swap, it may have waited for another socket.
+        handle.with(|session, out| session.suspend(Instant::now(), out));
         return Ok(released);
     }
     if handle.has_moved() || !edge.gateway.returning.may_act_for(handle) {
@@ -234,12 +232,17 @@ where
     let now = Instant::now();
     machine.on_resumed(now);
     let guard = ConnectionGuard::resumed(machine, edge.gateway.clone(), handle.clone());
-    let agreement = edge.agree(&client.extensions);
+    let relay = client.relay.filter(|run| run.node != handle.owner.node);
+    let agreement = match edge.agree(&client.extensions) {
+        // The context of a compression could not move with the connection.
+        Some(_) if relay.is_some() => Agreement::with(&client.extensions, false),
+        agreement => agreement,
+    };
     let response = switching_protocols(&client.key, Some(&client.subprotocol), agreement);
     // If this fails, the session notices it when it reads, and the client may return again.
     let _ = stream.write_all(response.as_bytes()).await;
     let _ = stream.flush().await;
-    edge.gateway.clients.on_recovered(&handle, now);
+    edge.gateway.clients.on_recovered(&handle, relay, now);
     let compression = agreement.map(Compression::new).unwrap_or_default();
     let socket = WebSocket::new(stream, early, edge.hubs.socket.clone(), compression);
     (Task::new(guard, socket), permits)
@@ -347,50 +350,9 @@ async fn open_relay(
     stream.write_all(&header).await.ok()?;
     stream.write_all(early).await.ok()?;
     stream.flush().await.ok()?;
-    let mut first = Vec::with_capacity(RELAY_BYTES);
+    let mut first = Vec::new();
     let read = stream.read_buf(&mut first).await.ok()?;
     (read > 0).then_some(Answered { stream, first })
-}
-
-fn relay<S>(
-    edge: &Edge,
-    mut client: S,
-    Answered { stream: owner, first }: Answered,
-    permits: Permits,
-) -> BoxFuture<'static, ()>
-where
-    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-{
-    let gateway = edge.gateway.clone();
-    Box::pin(async move {
-        let _held = (permits, GaugeGuard::new(&gateway.metrics().edge.relayed));
-        let drained = async {
-            gateway.draining().closing().await;
-            let turn = getrandom::u32().unwrap_or_default() % (gateway.connections() as u32 + 1);
-            tokio::time::sleep(CUT_INTERVAL * turn).await;
-        };
-        let ended = Notify::new();
-        let mut owner = InspectReader::new(owner, |read: &[u8]| {
-            if read.is_empty() {
-                ended.notify_one();
-            }
-        });
-        let copied = async {
-            client.write_all(&first).await.ok()?;
-            // Either side may end at any time: the owner then keeps the connection for a while.
-            let (client, owner) = (&mut client, &mut owner);
-            let copied =
-                tokio::io::copy_bidirectional_with_sizes(client, owner, RELAY_BYTES, RELAY_BYTES);
-            copied.await.ok()
-        };
-        tokio::select! {
-            _ = copied => (),
-            // A client that the owner has rejected must not keep its place.
-            () = async { ended.notified().await; tokio::time::sleep(REFUSAL_MAX).await } => (),
-            // The client returns through another node.
-            () = drained => (),
-        }
-    })
 }
 
 /// The client tries again.

@@ -9,7 +9,7 @@ use posthorn_api_gateway::failures::FailureReason;
 use posthorn_auth::scope::Scope;
 use posthorn_engine::gateway::Gateway;
 use posthorn_fabric::PeerStream;
-use posthorn_proto::cluster::v1::ClientHeader;
+use posthorn_proto::cluster::v1::{self as wire, ClientHeader};
 use posthorn_routing::auth::hubs::{self, Signature};
 use posthorn_routing::auth::refusal::Refusal;
 use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
@@ -36,6 +36,8 @@ pub(super) struct Returning {
     pub(super) extensions: String,
     /// The run at which the client has returned, if that wants the connection.
     pub(super) taker: Option<NodeRun>,
+    /// The same if it can take the connection later, while the client keeps its socket.
+    pub(super) relay: Option<NodeRun>,
     /// Whether that run has too many clients.
     pub(super) is_crowded: bool,
 }
@@ -67,6 +69,7 @@ impl Returning {
             subprotocol: subprotocol.cloned().unwrap_or_default(),
             extensions: extensions.cloned().unwrap_or_default(),
             taker: None,
+            relay: None,
             is_crowded: false,
         }
     }
@@ -149,6 +152,9 @@ impl Returning {
             taker_node: self.taker.map_or(0, |run| run.node.0),
             taker_incarnation: self.taker.map_or(0, |run| run.incarnation),
             is_crowded: self.is_crowded,
+            relay: self
+                .relay
+                .map(|run| wire::NodeRun { node: run.node.0, incarnation: run.incarnation }),
             ..ClientHeader::default()
         };
         let id = self.connection.as_bytes().to_vec().into();
@@ -186,6 +192,9 @@ impl Returning {
             subprotocol,
             extensions,
             taker,
+            relay: header
+                .relay
+                .map(|run| NodeRun { node: NodeId(run.node), incarnation: run.incarnation }),
             is_crowded,
         };
         Some((client, header.take_over))

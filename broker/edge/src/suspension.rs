@@ -3,15 +3,19 @@
 
 use std::pin::pin;
 use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use posthorn_base::count_limit::CountPermit;
 use posthorn_engine::sessions::recovery::{RecoveryRequest, Released};
 use posthorn_runtime::telemetry::GaugeGuard;
+use posthorn_session::Session;
 use posthorn_types::connection::message::Volume;
 use posthorn_types::connection::{Action, CloseCause};
 
 use crate::guard::ConnectionGuard;
+
+/// How long a connection waits for its socket after a swap. Then its client counts as away.
+const FOLLOW_MAX: Duration = Duration::from_secs(5);
 
 enum Event {
     Returned(RecoveryRequest),
@@ -23,6 +27,12 @@ enum Event {
 
 /// `stage_permit` counts the connection towards the limit of its stage.
 pub(super) async fn wait(mut guard: ConnectionGuard, mut stage_permit: Option<CountPermit>) {
+    if guard.handle.read(Session::awaits_socket)
+        && let Ok(request) = tokio::time::timeout(FOLLOW_MAX, next_request(&guard)).await
+    {
+        let Some(kept) = release(guard, &mut stage_permit, request) else { return };
+        guard = kept;
+    }
     let _suspended = GaugeGuard::new(&guard.gateway.metrics().edge.suspended);
     guard.suspend();
     loop {
@@ -45,14 +55,8 @@ pub(super) async fn wait(mut guard: ConnectionGuard, mut stage_permit: Option<Co
         }
         match next_event(&guard).await {
             Event::Returned(request) => {
-                let (gateway, handle) = (guard.gateway.clone(), guard.handle.clone());
-                let released = Released { machine: guard.release(), stage_permit };
-                // The client may have left again.
-                let Err(Released { machine, stage_permit: kept }) = request.send(released) else {
-                    return;
-                };
-                guard = ConnectionGuard::resumed(machine, gateway, handle);
-                stage_permit = kept;
+                let Some(kept) = release(guard, &mut stage_permit, request) else { return };
+                guard = kept;
             }
             Event::CloseRequested(CloseCause::Drained(_)) if guard.gateway.is_leaving() => (),
             Event::CloseRequested(CloseCause::Fenced) => guard.machine.on_fenced(Instant::now()),
@@ -66,6 +70,28 @@ pub(super) async fn wait(mut guard: ConnectionGuard, mut stage_permit: Option<Co
             }
         }
     }
+}
+
+/// Returns the guard if the client has left again.
+fn release(
+    guard: ConnectionGuard,
+    stage_permit: &mut Option<CountPermit>,
+    request: RecoveryRequest,
+) -> Option<ConnectionGuard> {
+    let gateway = guard.gateway.clone();
+    let handle = guard.handle.clone();
+    let released = Released { machine: guard.release(), stage_permit: stage_permit.take() };
+    let kept = request.send(released).err()?;
+    *stage_permit = kept.stage_permit;
+    Some(ConnectionGuard::resumed(kept.machine, gateway, handle))
+}
+
+/// Even a close waits meanwhile, because the client must get the messages before it.
+fn next_request(guard: &ConnectionGuard) -> impl Future<Output = RecoveryRequest> {
+    std::future::poll_fn(|cx| {
+        guard.handle.attachment.waker.register(cx);
+        guard.handle.attachment.take_recovery_request().map_or(Poll::Pending, Poll::Ready)
+    })
 }
 
 /// Ends a connection that cannot move. If it was closed meanwhile, `$disconnect` gets that cause.

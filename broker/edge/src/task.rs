@@ -129,6 +129,22 @@ impl<T: Transport> Task<T> {
         self.guard
     }
 
+    pub(super) fn guard(&self) -> &ConnectionGuard {
+        &self.guard
+    }
+
+    /// `None` while the connection is closing, or does not read.
+    pub(super) fn open_socket(&self) -> Option<&T> {
+        (self.guard.machine.close_cause().is_none() && !self.is_behind_input)
+            .then_some(&self.socket)
+    }
+
+    /// Another node has the connection, and continues with this socket.
+    pub(super) fn into_socket(mut self) -> T {
+        self.guard.machine.on_ended(Instant::now(), CloseCause::Moved);
+        self.socket
+    }
+
     /// Waits for the next event and handles it. Returns the client's message, if it is one.
     fn poll_event(&mut self, cx: &mut Context<'_>, now: &mut Instant) -> Poll<Option<Message>> {
         let mut has_written = false;

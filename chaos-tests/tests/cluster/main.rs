@@ -65,6 +65,7 @@ mod pauses;
 mod publishing;
 mod readiness;
 mod recovery;
+mod relays;
 mod reload;
 mod request_costs;
 mod revocation;

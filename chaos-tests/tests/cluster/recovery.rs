@@ -39,7 +39,6 @@ async fn a_client_returns_to_its_connection_at_any_node_and_misses_nothing() {
         // All messages after the acknowledged one.
         member.expect(next + 1..next + 5).await;
         member.acknowledge(next + 4).await;
-        cluster.await_metric(2, "posthorn_clients_relayed", f64::from(index == 2)).await;
         next += 5;
     }
     // Of two sockets that return at once, one has the connection. The other is refused or closed.
@@ -52,7 +51,11 @@ async fn a_client_returns_to_its_connection_at_any_node_and_misses_nothing() {
     let events = backend.drain().await;
     let kinds: Vec<_> = events.iter().map(|event| &event["requestContext"]["eventType"]).collect();
     assert_eq!(kinds, ["CONNECT"]);
-    cluster.await_metric(0, "posthorn_connections", 1.0).await;
+    eventually("one connection", || async {
+        let counts = join_all([0, 1, 2].map(|node| cluster.metric(node, "posthorn_connections")));
+        (counts.await.into_iter().flatten().sum::<f64>() == 1.0).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

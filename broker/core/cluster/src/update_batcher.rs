@@ -38,6 +38,8 @@ pub enum Change {
     Amended(ConnectionId, Context),
     /// This run takes over a connection, as its standby.
     TakenOver(ConnectionId),
+    /// The same, and the former owner is the standby from that moment on. It counts as two changes.
+    Swapped(ConnectionId, NodeRun),
     /// A connection of this run gets another standby, or none.
     Standby(ConnectionId, Option<NodeRun>),
     Closed(ConnectionId),
@@ -91,8 +93,8 @@ impl UpdateBatcher {
     }
 
     pub fn push(&mut self, change: Change) -> ChangeNumber {
+        self.queued += if matches!(change, Change::Swapped(..)) { 2 } else { 1 };
         self.waiting.push_back(change);
-        self.queued += 1;
         self.queued
     }
 
@@ -110,6 +112,10 @@ impl UpdateBatcher {
                     update.amended.push((connection, context));
                 }
                 Some(Change::TakenOver(connection)) => update.taken_over.push(connection),
+                Some(Change::Swapped(connection, former)) => {
+                    update.taken_over.push(connection);
+                    update.standbys.push((connection, Some(former)));
+                }
                 Some(Change::Standby(connection, standby)) => {
                     update.standbys.push((connection, standby));
                 }

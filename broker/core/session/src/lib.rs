@@ -7,7 +7,7 @@
 //!
 //! | part | its state | job |
 //! |---|---|---|
-//! | `lib`, `closing`, `moving`, `reading` | [`Session`] | the calls, which join the parts |
+//! | `lib`, `closing`, `moving`, `reading`, `swap` | [`Session`] | the calls, which join the parts |
 //! | `encodings` | | the frames of each kind of client |
 //! | `profile` | `Profile` | user, groups, tags and permissions |
 //! | `histories` | `Follows` | reads histories as fast as the client takes them |
@@ -30,6 +30,7 @@ mod queues;
 mod reading;
 pub mod record;
 pub mod requests;
+pub mod swap;
 #[cfg(test)]
 mod tests;
 
@@ -379,7 +380,7 @@ impl<R> Session<R> {
     /// The client has returned.
     pub fn resume(&mut self, now: Instant) {
         if let Some(owner) = self.queues.role.owner() {
-            owner.resume(now, &mut self.queues.outbox);
+            owner.resume(now, 0, &mut self.queues.outbox);
             if let Some(unanswered) = self.profile.unanswered_mut() {
                 unanswered.on_resumed(&mut self.queues.outbox);
             }

@@ -125,7 +125,15 @@ impl<R> Session<R> {
         caller: R,
         out: &mut Effects<R>,
     ) {
-        let Some(owner) = self.queues.role.owner() else { return };
+        let records = self.records(now, info);
+        if let Some(owner) = self.queues.role.owner() {
+            owner.replication.get_or_insert_default().begin(standby, records, caller, out);
+        }
+    }
+
+    /// All that a new copy needs.
+    pub(crate) fn records(&mut self, now: Instant, info: &ConnectionInfo) -> Vec<Record> {
+        let Some(owner) = self.queues.role.owner() else { return Vec::new() };
         // The copy has the user even if the credentials name it.
         let user = Box::<str>::from(self.profile.user(info).unwrap_or_default());
         self.profile.set_user(&user);
@@ -149,8 +157,7 @@ impl<R> Session<R> {
         let unanswered = self.profile.unanswered().into_iter().flat_map(Unanswered::copy);
         let requests = unanswered.map(|(own, state)| Record::Request(own, state));
         let awaited = owner.messages.awaited.iter().map(|own| Record::Awaited(Box::new(own)));
-        let records = [copy].into_iter().chain(messages).chain(awaited).chain(requests).collect();
-        owner.replication.get_or_insert_default().begin(standby, records, caller, out);
+        [copy].into_iter().chain(messages).chain(awaited).chain(requests).collect()
     }
 
     /// The client must not get this repetition of a publish, at whichever node. Only an owner decides that for good.
@@ -240,9 +247,31 @@ impl<R> Session<R> {
     /// Asks the standby to take over, and answers whether it has. The client must have no socket.
     pub fn hand_over(&mut self, caller: R, out: &mut Effects<R>) {
         match self.queues.role.replication() {
-            Some(replication) => replication.hand_over(&mut self.profile, caller, out),
+            Some(replication) => {
+                replication.hand_over(Record::HandOver, &mut self.profile, caller, out)
+            }
             None => out.answer(caller, Err(DeliverError::Unknown)),
         }
+    }
+
+    /// The other node that has the client's socket, and would take the connection.
+    pub fn relay(&self) -> Option<NodeRun> {
+        self.queues.owner()?.relay
+    }
+
+    /// It holds until the client loses this socket.
+    pub fn set_relay(&mut self, relay: Option<NodeRun>) {
+        self.queues.role.owner().into_iter().for_each(|owner| owner.relay = relay);
+    }
+
+    /// Whether a swap has brought the connection here, and its socket is still to follow. [`Session::suspend`] gives that up.
+    pub fn awaits_socket(&self) -> bool {
+        self.queues.owner().is_some_and(|owner| owner.awaits_socket)
+    }
+
+    /// The socket has followed. False if the session must be resumed instead.
+    pub fn take_socket(&mut self) -> bool {
+        self.queues.role.owner().is_some_and(|owner| mem::take(&mut owner.awaits_socket))
     }
 
     // ---- permits ----
@@ -302,14 +331,32 @@ impl<R> Session<R> {
         let copied = CopiedProfile::decode(&copy.state)?;
         let client = Client { protocol: Some(protocol(&copied.subprotocol)?), ..Client::default() };
         let mut session = Session::new(budget, Some(client));
-        for (key, fingerprint, age) in &copy.keys {
-            let at = now.checked_sub(*age).unwrap_or(now);
-            session.recent.on_accepted(at, *key, *fingerprint, Queued::Kept);
-        }
-        session.queues.role = Role::Standby(Box::new(Standby::new(now, owner, number, copy)));
-        session.queues.is_shut = true;
+        session.become_copy(now, owner, number, copy);
         let groups = session.profile.restore(copied);
         Some((session, groups))
+    }
+
+    /// Takes all of the record but its profile. Returns the former role.
+    pub(crate) fn become_copy(
+        &mut self,
+        now: Instant,
+        owner: NodeRun,
+        number: u64,
+        copy: &CopyRecord,
+    ) -> Role<R> {
+        for (key, fingerprint, age) in &copy.keys {
+            let at = now.checked_sub(*age).unwrap_or(now);
+            self.recent.on_accepted(at, *key, *fingerprint, Queued::Kept);
+        }
+        self.queues.is_shut = true;
+        let standby = Standby::new(now, owner, number, copy);
+        mem::replace(&mut self.queues.role, Role::Standby(Box::new(standby)))
+    }
+
+    /// The owner, if it has asked this copy to take over and becomes the standby.
+    pub fn swaps_with(&self) -> Option<NodeRun> {
+        let standby = self.queues.standby()?;
+        standby.swap.as_ref()?.keeps_copy.then_some(standby.owner)
     }
 
     /// The run that has the connection, if this is a copy.
@@ -364,6 +411,11 @@ impl<R> Session<R> {
                 standby.on_handed_over(now);
                 return Some(Applied::TakeOver);
             }
+            Record::Swap(swap) => {
+                standby.swap = Some(Box::new(swap));
+                standby.on_handed_over(now);
+                return Some(Applied::TakeOver);
+            }
             Record::End => {
                 self.queues.role = Role::Simple;
                 self.profile.forget_unanswered();
@@ -412,19 +464,19 @@ impl<R> Session<R> {
     }
 
     /// This node owns the connection now, as the `takeover`th that it has taken over.
-    pub fn take_over(&mut self, now: Instant, takeover: u64) {
+    pub fn take_over(&mut self, now: Instant, takeover: u64, out: &mut Effects<R>) {
         let Role::Standby(standby) = mem::replace(&mut self.queues.role, Role::Simple) else {
             return;
         };
         let limits = self.queues.charge.budget.limits.unacknowledged;
         self.profile.events += standby.unknown_events();
-        let owner = Owner::after(now, *standby, limits, takeover);
+        let owner =
+            Owner { takeover, ..Owner::after(now, *standby, limits, &mut self.queues.outbox, out) };
         if !owner.messages.is_recoverable() {
             self.queues.close_request = Some(CloseCause::Unacknowledged);
         }
         self.queues.role = Role::Owner(Box::new(owner));
         self.queues.is_shut = false;
-        // Without a socket or a standby, this has no effects.
-        self.answers(&mut Effects::default()).adopt(now);
+        self.answers(out).adopt(now);
     }
 }

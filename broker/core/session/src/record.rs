@@ -45,8 +45,18 @@ pub enum Record {
     Request(ClientRequest, RequestState),
     /// The standby becomes the owner.
     HandOver,
+    /// The same for a standby that has the client's socket.
+    Swap(SwapRecord),
     /// The connection has ended.
     End,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct SwapRecord {
+    /// The socket has got all messages up to this number.
+    pub written: u64,
+    /// The former owner has a copy, and is the standby from now on. Its records follow this one's number.
+    pub keeps_copy: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -76,6 +86,8 @@ pub struct MessageRecord {
     pub position: Option<Position>,
     /// Like a [`Record::Acknowledged`] before this one. 0 for none.
     pub acknowledged: u64,
+    /// Stands for the frame in later records, whose own is then empty. 0 for none.
+    pub frame_name: u64,
 }
 
 /// News of a request.
@@ -94,7 +106,11 @@ impl Record {
     /// Whether the standby answers only when it has done what the record asks for.
     pub fn is_awaited(&self) -> bool {
         match self {
-            Record::Copy(_) | Record::State(_) | Record::HandOver | Record::End => true,
+            Record::Copy(_)
+            | Record::State(_)
+            | Record::HandOver
+            | Record::Swap(_)
+            | Record::End => true,
             Record::Message(_)
             | Record::Awaited(_)
             | Record::PassedOver(_)
@@ -117,12 +133,14 @@ impl MessageRecord {
             key: None,
             position: None,
             acknowledged: 0,
+            frame_name: 0,
         }
     }
 
     /// Whether the records differ at most in the numbers that each connection has of its own.
     pub fn is_like(&self, other: &MessageRecord) -> bool {
-        self.frame.is_clone_of(&other.frame)
+        self.frame_name == other.frame_name
+            && self.frame.is_clone_of(&other.frame)
             && (&self.expires_at, &self.publication) == (&other.expires_at, &other.publication)
             && (&self.key, &self.position) == (&other.key, &other.position)
     }

@@ -314,7 +314,7 @@ fn a_connection_keeps_its_keys_and_its_copy_gets_the_newest() {
     let (mut copy, _) =
         Session::of_copy((now, &budget()), (STANDBY, 1, record), |_| session.profile.protocol())
             .unwrap();
-    copy.take_over(now, 1);
+    copy.take_over(now, 1, &mut Effects::default());
     let later = now + Duration::from_secs(120);
     for (session, number) in [(&mut session, 0), (&mut copy, 100_000)] {
         let accepted = session.queue(later, &Outgoing::for_one(&post(number)), &mut out);

@@ -105,6 +105,7 @@ use crate::delivery::standby::gate::PublishGate;
 pub use crate::delivery::standby::leaving::Leaving;
 use crate::delivery::standby::repairs::Repairs;
 pub use crate::delivery::standby::successors::Successors;
+pub use crate::delivery::standby::swaps::{Prepared, Swap, Swaps};
 use crate::delivery::watches::Watches;
 
 /// The components of one node. Callers use the public ones directly, as in `delivery.posts.send(…)`.
@@ -125,6 +126,7 @@ pub struct Delivery<H: Host> {
     pub absences: Arc<Absences<H>>,
     pub standbys: Arc<Standbys<H>>,
     pub copies: Arc<Copies<H>>,
+    pub swaps: Arc<Swaps<H>>,
     pub leaving: Arc<Leaving<H>>,
     pub successors: Arc<Successors<H>>,
     pub commands: Arc<Commands<H>>,
@@ -180,7 +182,8 @@ impl<H: Host> Delivery<H> {
             Delivery {
                 bans: Enforcer::new(&host, &local, &copies, &commands),
                 absences: Absences::new(&host, &peers, &local, settings.recovery_timeout),
-                successors: Successors::new(&peers, &standbys, settings.slice),
+                successors: Successors::new(&peers, &standbys, local.window()),
+                swaps: Swaps::new(&local, &standbys, &copies, settings),
                 leaving: Leaving::new(&host, &peers, &standbys, &copies),
                 repairs: Repairs::new(&host, &peers, &local, &standbys),
                 cells: history.cells.clone(),
@@ -307,7 +310,7 @@ impl<H: Host> Delivery<H> {
     }
 
     /// Everything that this node holds or waits for, by name. All of it is zero at rest, without connections.
-    pub fn counters(&self) -> [(&'static str, usize); 11] {
+    pub fn counters(&self) -> [(&'static str, usize); 12] {
         [
             ("connections", self.connections()),
             ("topics", self.members.topics()),
@@ -322,6 +325,7 @@ impl<H: Host> Delivery<H> {
                     + self.local.backlogs.len(),
             ),
             ("standbys", self.standbys.len() + self.repairs.len() + self.gate.len()),
+            ("swaps", self.swaps.len()),
             ("leases", self.interest.leases.len() + self.peers.monitor.len()),
             ("early joins", self.interest.early_joins.len()),
             (

@@ -48,7 +48,7 @@ pub(crate) struct Call {
     places: BTreeSet<Place>,
     pub(crate) attempts: u32,
     pub(crate) is_open: bool,
-    succeeded_at: Option<Duration>,
+    pub(crate) succeeded_at: Option<Duration>,
     /// The first call that began after its success. Nodes with an earlier protocol version may reorder the two.
     followed_by: Option<CallId>,
 }

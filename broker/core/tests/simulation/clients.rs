@@ -16,6 +16,7 @@ use posthorn_core::message::topic::Audience;
 use crate::backends::CallId;
 use crate::coverage::Happened;
 use crate::handshakes::{Handshake, is_bare, is_visitor};
+use crate::relays::Relay;
 use crate::values;
 use crate::world::World;
 
@@ -47,6 +48,8 @@ pub(crate) struct Client {
     pub(crate) forbidden: BTreeSet<CallId>,
     /// The last message of each publishing run for each topic.
     latest: BTreeMap<(u64, Option<NodeRun>, Audience), CallId>,
+    /// The last post through each process.
+    latest_post: BTreeMap<u64, CallId>,
     /// For each topic, the received message whose call began last, at any node.
     newest: BTreeMap<Audience, CallId>,
     /// Whether it is certain to be a member. A group that is missing here may be either.
@@ -98,6 +101,7 @@ impl World {
         } else if let Some(id) = self.chance.pick(&ids).filter(|_| self.chance.one_in(20)) {
             let goodbye = CloseFrame { code: 1000, reason: "".into() };
             match (self.chance.below(8), process.connections.get_mut(&id)) {
+                (_, Some(task)) if task.is_swapping => return,
                 (0, _) => process.on_left(id, CloseCause::ByClient(Some(goodbye.into()))),
                 (1..4, Some(task)) => return task.is_stalled = !task.is_stalled,
                 _ => process.on_left(id, CloseCause::Lost),
@@ -113,6 +117,7 @@ impl World {
         self.clients.retain(|id, _| is_known(id));
         for id in self.clients.keys().copied().collect::<Vec<_>>() {
             match self.clients[&id].at {
+                Some(_) if self.relays.get(&id).is_some_and(Relay::is_swapping) => (),
                 Some(at) => self.read(id, at),
                 None if Kind::of(id) != Kind::Plain && self.chance.one_in(8) => self.find(id),
                 None => (),
@@ -237,6 +242,9 @@ impl World {
             if let (Audience::Group(group), true) = (audience, json.is_object()) {
                 assert_eq!(json["group"], **group, "{id} is not told the group of {call:?}");
             }
+        } else if call.attempts == 1 {
+            let before = client.latest_post.insert(call.life, number);
+            assert!(before < Some(number), "{id} got {call:?} after {before:?}");
         }
         call.assert_in_time(id, written);
         self.coverage.count(Happened::Received);
@@ -261,6 +269,7 @@ impl World {
         {
             self.clients.entry(id).or_default().at = Some((owner, process.life));
             self.coverage.count(Happened::Returned);
+            self.relay_through(id, entry);
         } else if let Some(standby) = standby.filter(|standby| reaches(self, *standby))
             && let Some(process) = &self.machines[standby].process
         {

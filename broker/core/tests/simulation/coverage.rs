@@ -3,6 +3,8 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Happened {
     Opened,
+    /// A client has kept its socket while its connection moved to that node.
+    Swapped,
     Evicted,
     Repeated,
     Fenced,
@@ -143,6 +145,7 @@ impl Coverage {
         Happened::PausedTooLong,
         Happened::TakenOver,
         Happened::GivenAway,
+        Happened::Swapped,
         Happened::Received,
         Happened::BackendCalled,
         Happened::CallWithdrawn,

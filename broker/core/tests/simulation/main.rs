@@ -33,6 +33,7 @@ mod network;
 mod process;
 mod promises;
 mod raft;
+mod relays;
 mod slow_standbys;
 mod slowness;
 mod tasks;

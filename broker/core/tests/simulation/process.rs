@@ -508,7 +508,7 @@ impl Process {
         for (id, entry) in replica.orphans() {
             if placement::successor(replica, id, entry.owner) == Some(run)
                 // As the standby, it continues the connection.
-                && !(replica.holder(entry) == Some(run) && self.delivery.copies.get(id).is_some())
+                && !(replica.holder(entry) == Some(run) && self.delivery.copies.continues(id))
                 && self.settling.insert(id)
             {
                 out.push(Effect::Settle(id));

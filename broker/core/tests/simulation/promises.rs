@@ -41,7 +41,8 @@ impl World {
     pub(crate) fn living(&self) -> impl Iterator<Item = &Arc<Handle>> {
         let tasks = self.processes().flat_map(|process| process.connections.values());
         tasks.filter(|task| task.upgraded).map(|task| &task.handle).filter(|handle| {
-            let owner = self.truth.entry(handle.info.connection).map(|entry| entry.owner);
+            let owner =
+                self.truth.entry(handle.info.connection).and_then(|entry| self.truth.holder(entry));
             owner == Some(handle.owner) && self.truth.is_current(handle.owner) && !handle.is_over()
         })
     }

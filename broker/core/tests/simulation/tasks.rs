@@ -38,6 +38,8 @@ pub(crate) struct Task {
     pub(crate) is_suspended: bool,
     /// The client does not read.
     pub(crate) is_stalled: bool,
+    /// The task waits for the outcome of a swap.
+    pub(crate) is_swapping: bool,
     /// Set while the connection is handed over. It gets whether that has succeeded.
     handed_over: Option<Arc<Mutex<Option<bool>>>>,
     /// With what the backend will answer if it accepts the client.
@@ -57,6 +59,7 @@ impl Task {
             upgraded,
             is_suspended,
             is_stalled: false,
+            is_swapping: false,
             handed_over: None,
             joining: None,
             verdict: Arc::default(),
@@ -147,7 +150,9 @@ impl Process {
 
     /// A client asks for its connection with another socket. False if it does not get it.
     pub(crate) fn on_returned(&mut self, id: ConnectionId, out: &mut Vec<Effect>) -> bool {
-        if self.is_closing() || self.connections.get(&id).is_none_or(|own| own.handle.is_over()) {
+        if self.is_closing()
+            || self.connections.get(&id).is_none_or(|own| own.is_swapping || own.handle.is_over())
+        {
             return false;
         }
         out.extend(self.on_left(id, CloseCause::Lost));
@@ -155,7 +160,10 @@ impl Process {
         let task = self.connections.get_mut(&id).filter(|task| task.is_suspended);
         let Some(task) = task else { return false };
         task.machine.on_resumed(now);
-        task.handle.with(|session, _| session.resume(now));
+        task.handle.with(|session, out| {
+            session.suspend(now, out);
+            session.resume(now);
+        });
         self.delivery.bans.on_arrived(&task.handle);
         (task.is_suspended, task.is_stalled) = (false, false);
         true
@@ -186,6 +194,9 @@ impl Process {
         let Some(task) = self.connections.get_mut(&id) else { return };
         if task.handle.is_over() && !task.handle.has_moved() {
             out.push(Effect::Ended(id));
+        }
+        if task.is_swapping || task.handle.read(Session::awaits_socket) {
+            return;
         }
         if let Some(verdict) = task.verdict.lock().take() {
             task.machine.on_verdict(now, verdict);

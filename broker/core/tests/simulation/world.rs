@@ -31,6 +31,7 @@ use crate::memberships::Memberships;
 use crate::network::Packet;
 use crate::process::{Effect, Process};
 use crate::raft::Raft;
+use crate::relays::Relay;
 use crate::slowness::Slow;
 use crate::values::Values;
 
@@ -65,6 +66,7 @@ pub(crate) struct World {
     pub(crate) rejected: BTreeSet<NodeRun>,
     /// Whether an operator has asked for the last dismissal of each node, if the directory could record that.
     pub(crate) dismissals: BTreeMap<NodeId, bool>,
+    pub(crate) relays: BTreeMap<ConnectionId, Relay>,
     pub(crate) chase: Option<Chase>,
     /// Packets in flight, by arrival time.
     pub(crate) network: BTreeMap<(Duration, u64), Packet>,
@@ -162,6 +164,7 @@ impl World {
             truth: Directory::default(),
             rejected: BTreeSet::new(),
             dismissals: BTreeMap::new(),
+            relays: BTreeMap::new(),
             chase: None,
             network: BTreeMap::new(),
             packets: 0,
@@ -297,6 +300,7 @@ impl World {
             self.turn(index);
         }
         self.carry_requests();
+        self.turn_relays();
         self.turn_clients();
     }
 

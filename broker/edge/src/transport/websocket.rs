@@ -80,6 +80,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> WebSocket<S> {
         }
     }
 
+    /// Whether another node could continue with the bytes that follow, in both directions.
+    pub(crate) fn is_between_messages(&self) -> bool {
+        self.is_flushed && self.unread.is_none() && self.reader.is_between_messages()
+    }
+
+    pub(crate) fn may_compress(&self) -> bool {
+        !matches!(self.compression, Compression::None)
+    }
+
+    pub(crate) fn into_stream(self) -> S {
+        self.stream
+    }
+
     fn read_unread(&mut self) -> Option<Result<Incoming, CloseCause>> {
         let mut unread = self.unread.take()?;
         let mut rest = &**unread;

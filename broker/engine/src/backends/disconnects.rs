@@ -229,10 +229,10 @@ impl DisconnectRetrier {
         for id in parts.flat_map(Part::orphans).filter(|id| !queued.contains(id)) {
             let Some((context, is_standby)) = ours(id) else { continue };
             // As the standby, this node continues the connection, unless it has lost the copy.
-            if orphans.len() >= room || (is_standby && self.delivery.copies.get(id).is_some()) {
+            if orphans.len() >= room || (is_standby && self.delivery.copies.continues(id)) {
                 is_complete = false;
             } else if !is_standby || ours(id).is_some() {
-                // A standby looks again, because it also has no copy once it has taken the connection over.
+                // A standby looks again, because the connection may have moved on, or ended here.
                 let user = self.delivery.interest.early_joins.user(id);
                 orphans.push(PendingCall::of_orphan(id, context, user.as_deref(), run));
             }

@@ -12,13 +12,14 @@ use posthorn_runtime::telemetry::{HandshakeOutcome, Metrics};
 use posthorn_session::Session;
 use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::Message;
-use posthorn_types::ids::ConnectionId;
+use posthorn_types::ids::{ConnectionId, NodeRun};
 use tokio::sync::{Mutex, mpsc};
 use tracing::info;
 
 use crate::backends::disconnects::DisconnectRetrier;
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::Inbound;
+use crate::delivery::driver::Driver;
 use crate::delivery::online::Online;
 use crate::delivery::recent_traffic::EndedTraffic;
 use crate::delivery::{ConnectionHandle, Delivery, for_each_connection, later};
@@ -28,6 +29,8 @@ use crate::web_pubsub::WebPubSub;
 
 /// Time between two checks whether all connections have ended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+pub type Swap = posthorn_core::delivery::Swap<Driver>;
 
 /// The open connections of this node.
 pub struct Clients {
@@ -58,20 +61,47 @@ impl Clients {
         WebPubSub::greeting(handle, self.stages.load().of(&handle.info))
     }
 
-    /// The client has returned to its connection with another socket. Queues what it has missed.
-    pub fn on_recovered(&self, handle: &Arc<ConnectionHandle>, now: Instant) {
+    /// The client has returned to its connection with another socket. Queues what it has missed. `relay` has that socket, and
+    /// would take the connection.
+    pub fn on_recovered(
+        &self,
+        handle: &Arc<ConnectionHandle>,
+        relay: Option<NodeRun>,
+        now: Instant,
+    ) {
         handle.attachment.tails.show(|_| TailEventKind::Recovered);
         self.delivery.absences.on_returned(now, handle);
-        handle.with(|session, _| session.resume(now));
+        handle.with(|session, _| {
+            session.resume(now);
+            session.set_relay(relay);
+        });
         if handle.read(Session::needs_standby) {
             self.delivery.standbys.keep_standby(handle);
         }
-        if let Some(recovery) = &handle.attachment.recovery {
-            recovery.returned_at_ms.store(epoch_ms(), Ordering::Relaxed);
-        }
+        note_socket(handle);
         self.hubs.on_recovered(handle);
         self.delivery.bans.on_arrived(handle);
         self.metrics.edge.recovered.increment(1);
+    }
+
+    /// This node has relayed the client's socket so far, and now serves it.
+    pub fn on_followed(&self, handle: &Arc<ConnectionHandle>, now: Instant) {
+        match handle.with(|session, _| session.take_socket()) {
+            true => note_socket(handle),
+            false => self.on_recovered(handle, None, now),
+        }
+    }
+
+    /// Waits until the connection can move to the node that relays its client since this time.
+    pub async fn prepare_swap(&self, handle: &Arc<ConnectionHandle>, since: Instant) -> Swap {
+        loop {
+            match later(|then| self.delivery.swaps.prepare(handle.clone(), since, then)).await {
+                Some(Ok(swap)) => return swap,
+                Some(Err(pause)) => tokio::time::sleep(pause).await,
+                // The node is stopping.
+                None => std::future::pending().await,
+            }
+        }
     }
 
     /// Passes a client's message to its protocol, or to its route.
@@ -191,5 +221,11 @@ impl Clients {
 
     pub(crate) fn handles(&self) -> impl Iterator<Item = Arc<ConnectionHandle>> + use<> {
         self.delivery.registry.iter()
+    }
+}
+
+fn note_socket(handle: &ConnectionHandle) {
+    if let Some(recovery) = &handle.attachment.recovery {
+        recovery.returned_at_ms.store(epoch_ms(), Ordering::Relaxed);
     }
 }

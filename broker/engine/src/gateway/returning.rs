@@ -1,7 +1,7 @@
 //! Finds the connection of a client that returns with another socket.
 //!
-//! The connection stays at its owner. If the client returns to another node, that node relays its bytes. If the owner does not
-//! answer, its standby takes the connection over.
+//! If the client returns to another node than the owner, that node relays its bytes until the connection has followed. If the owner
+//! does not answer, its standby takes the connection over.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

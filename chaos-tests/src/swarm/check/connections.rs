@@ -218,7 +218,23 @@ fn may_fail(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool
             || connection.protected > failure.began
             || causes.may_lose_copies(connection.cell, alive, at)
             || plan.has(Feature::Balance) && connection.seen.iter().any(moves)
+            || may_follow_client(connection, &nodes, failure.began)
     })
+}
+
+/// Whether the copy may be on its way to a third node, because the client has stayed there for five seconds.
+fn may_follow_client(connection: &Connection<'_>, nodes: &[usize], at: Time) -> bool {
+    let mut earlier = connection.seen.iter().rev().filter(|(own, _)| own + 4 * SECOND < at);
+    let Some((since, Seen::Resumed(node))) =
+        earlier.find(|(_, seen)| matches!(seen, Seen::Resumed(_)))
+    else {
+        return false;
+    };
+    let has_socket = |id: &u32| nodes.get(*id as usize) == Some(node);
+    !connection
+        .places
+        .iter()
+        .any(|(own, ids)| (*since..at).contains(own) && ids.iter().any(has_socket))
 }
 
 /// Whether a small queue may have been full. `$disconnect` must name that reason, once it comes.

@@ -33,6 +33,8 @@ pub(super) struct Connection<'a> {
     pub(super) close_code: Option<u16>,
     /// When a node has first reported a second copy.
     pub(super) protected: Time,
+    /// When a node has reported these nodes as owner and standby, by the IDs within their cell.
+    pub(super) places: Vec<(Time, [u32; 2])>,
     pub(super) seen: Vec<(Time, &'a Seen)>,
     /// When the message of each call has first arrived.
     pub(super) messages: BTreeMap<Time, Time>,
@@ -94,9 +96,10 @@ impl<'a> Facts<'a> {
             Event::Backend(invocation) if invocation.route == "$connect" => {
                 self.connections.get_mut(&invocation.origin?)?.id = &invocation.id;
             }
-            Event::Located { connection, standby: Some(_), .. } => {
+            Event::Located { connection, owner, standby: Some(standby) } => {
                 let connection = self.connections.get_mut(connection)?;
                 connection.protected = connection.protected.min(at);
+                connection.places.push((at, [*owner, *standby]));
             }
             Event::Call(call) => {
                 let reply = Reply { outcome: Outcome::Unknown, ..Reply::default() };
@@ -146,6 +149,7 @@ impl<'a> Connection<'a> {
             ended: NEVER,
             close_code: None,
             protected: NEVER,
+            places: Vec::new(),
             seen: Vec::new(),
             messages: BTreeMap::new(),
             invocations: Vec::new(),

@@ -86,11 +86,11 @@ pub fn page(
         }
         for (id, entry) in directory.shard(shard, behind.take()) {
             looks += 1;
-            let fitting = filter.fitting(id, entry, &is_visible);
-            let Some(info) = fitting.filter(|_| directory.is_current(entry.owner)) else {
+            let Some(owner) = directory.holder(entry) else { continue };
+            let Some(info) = filter.fitting(id, StoredEntry { owner, ..entry }, &is_visible) else {
                 continue;
             };
-            connections.push(Listed { info: Arc::new(info), owner: entry.owner });
+            connections.push(Listed { info: Arc::new(info), owner });
             bytes += entry.context_bytes();
             if connections.len() >= limits.connections_max || bytes >= limits.bytes_max {
                 return Page { connections, next: Some(Position::Behind(id)) };

@@ -70,6 +70,21 @@ impl CopiedMessages {
         is_next
     }
 
+    pub(crate) fn last_record(&self) -> u64 {
+        self.record
+    }
+
+    /// Continues after `record`, with the published messages that an `earlier` copy has got and this one lacks.
+    pub(crate) fn continue_from(&mut self, now: Instant, record: u64, earlier: CopiedMessages) {
+        debug_assert!(self.unnumbered.is_empty(), "published messages would change their order");
+        let is_new = |id: PublicationId| !self.received.has_received(now, id);
+        self.unnumbered = earlier.unnumbered.into_iter().filter(|own| is_new(own.id)).collect();
+        self.unnumbered.shrink_to_fit();
+        self.unnumbered_bytes = self.unnumbered.iter().map(|own| own.frame.bytes()).sum();
+        self.dropped = earlier.dropped.into_iter().filter(|(id, _)| is_new(*id)).collect();
+        self.record = record;
+    }
+
     /// The owner has numbered a message. It has no `publication` if it was sent only to this connection.
     pub fn on_numbered(&mut self, now: Instant, limits: ResendLimits, message: MessageRecord) {
         let MessageRecord { number, frame, expires_at, publication: id, acknowledged, .. } =
@@ -191,7 +206,13 @@ impl CopiedMessages {
     }
 
     /// This node continues the connection. If too many messages are unacknowledged, the buffer cannot be recovered.
-    pub fn take_over(mut self, now: Instant, limits: ResendLimits) -> (ResendBuffer, Received) {
+    /// `on_numbered` gets the messages that the owner has not numbered.
+    pub fn take_over(
+        mut self,
+        now: Instant,
+        limits: ResendLimits,
+        mut on_numbered: impl FnMut(MessageRecord),
+    ) -> (ResendBuffer, Received) {
         debug_assert_eq!(
             self.unnumbered.iter().map(|message| message.frame.bytes()).sum::<usize>(),
             self.unnumbered_bytes,
@@ -201,8 +222,15 @@ impl CopiedMessages {
         let mut has_overflowed = self.dropped.iter().any(|(_, since)| is_recent(ended_at, *since));
         for Unnumbered { id, frame, expires_at, .. } in std::mem::take(&mut self.unnumbered) {
             if self.received.on_received(now, id) {
-                let pushed = self.numbered.push(now, limits, frame, expires_at);
-                has_overflowed |= pushed == Pushed::Overflow;
+                match self.numbered.push(now, limits, frame.clone(), expires_at) {
+                    Pushed::Sent(number) => on_numbered(MessageRecord {
+                        number,
+                        expires_at,
+                        publication: Some(id),
+                        ..MessageRecord::of(frame)
+                    }),
+                    Pushed::Overflow => has_overflowed = true,
+                }
             }
         }
         if has_overflowed {
@@ -252,6 +280,7 @@ mod tests {
             key: None,
             position: None,
             acknowledged: 0,
+            frame_name: 0,
         }
     }
 
@@ -273,7 +302,7 @@ mod tests {
         copy.on_published(now, LIMITS, id(1), (frame(), None));
         copy.on_last_record(now);
         copy.on_published(later, LIMITS, id(2), (frame(), None));
-        assert_eq!(copy.take_over(later, LIMITS).0.len(), 2);
+        assert_eq!(copy.take_over(later, LIMITS, drop).0.len(), 2);
     }
 
     #[test]
@@ -285,7 +314,7 @@ mod tests {
                 copy.on_numbered(now, LIMITS, record(number, Some(id(number))));
                 copy.on_acknowledged(number);
             }
-            assert_eq!(copy.take_over(now, LIMITS).0.is_recoverable(), is_recoverable);
+            assert_eq!(copy.take_over(now, LIMITS, drop).0.is_recoverable(), is_recoverable);
         }
     }
 
@@ -299,7 +328,7 @@ mod tests {
         copy.on_published(now, LIMITS, id(2), (frame(), None));
         copy.on_published(now, LIMITS, id(3), (frame(), None));
         assert_eq!(copy.size(), (1, frame().bytes()));
-        assert_eq!(copy.take_over(now, LIMITS).0.len(), 1);
+        assert_eq!(copy.take_over(now, LIMITS, drop).0.len(), 1);
     }
 
     #[test]
@@ -310,7 +339,7 @@ mod tests {
             copy.on_filtered(id(2), &"userId eq 'ann'".parse().unwrap());
             copy.drop_passed_over(&[TopicId(left)].into(), |_| matches);
             assert_eq!(copy.size(), (expected, expected * frame().bytes()));
-            assert_eq!(copy.take_over(now, LIMITS).0.len(), expected);
+            assert_eq!(copy.take_over(now, LIMITS, drop).0.len(), expected);
         }
     }
 }

@@ -98,6 +98,16 @@ impl<T> Default for Protection<T> {
 }
 
 impl<T> Protection<T> {
+    /// After a swap, which has named the former owner. That has all records up to this one.
+    pub fn swapped(standby: NodeRun, record: u64) -> Protection<T> {
+        Protection {
+            state: State::Protected { standby },
+            sent: record,
+            confirmed: record,
+            held: VecDeque::new(),
+        }
+    }
+
     /// Whether no other node has a copy.
     pub fn is_alone(&self) -> bool {
         self.state == State::Alone

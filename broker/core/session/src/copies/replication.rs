@@ -79,6 +79,8 @@ pub(crate) struct Replication<R> {
     asked: Vec<(u64, R)>,
     /// The last record with the profile, until it is answered.
     profile: Option<u64>,
+    /// How often the profile was sent.
+    pub(crate) profiles: u64,
     /// Callers that wait for a change, and the record that has it once that is sent.
     changes: Vec<(Option<u64>, R)>,
     /// Callers that wait while the connection gets or loses a standby.
@@ -106,6 +108,7 @@ impl<R> Default for Replication<R> {
             untold: Untold::default(),
             asked: Vec::new(),
             profile: None,
+            profiles: 0,
             changes: Vec::new(),
             settling: Vec::new(),
             ending: Ending::Open,
@@ -127,6 +130,7 @@ impl<R> Replication<R> {
         let first = self.protection.begin(standby, records.len() as u64);
         self.asked.push((first, caller));
         self.profile = None;
+        self.profiles += 1;
         let numbered = (first..).zip(records);
         out.records.extend(numbered.map(|(number, record)| ToStandby { standby, number, record }));
     }
@@ -150,6 +154,7 @@ impl<R> Replication<R> {
     }
 
     pub(crate) fn send_profile(&mut self, profile: &mut impl Replicated, out: &mut Effects<R>) {
+        self.profiles += 1;
         self.profile = self.send(|| Record::State(profile.copy()), out);
         for (record, _) in &mut self.changes {
             *record = record.or(self.profile);
@@ -207,6 +212,7 @@ impl<R> Replication<R> {
     /// Asks the standby to take over. The caller is answered once it has.
     pub(crate) fn hand_over(
         &mut self,
+        record: Record,
         profile: &mut impl Replicated,
         caller: R,
         out: &mut Effects<R>,
@@ -221,7 +227,7 @@ impl<R> Replication<R> {
         let number = self.protection.upcoming_record();
         self.protection.hand_over();
         self.permits.revoke(out);
-        out.records.push(ToStandby { standby, number, record: Record::HandOver });
+        out.records.push(ToStandby { standby, number, record });
         self.asked.push((number, caller));
     }
 

@@ -8,7 +8,7 @@ use posthorn_types::message::publication::Received;
 use crate::copies::copied_messages::CopiedMessages;
 use crate::copies::permit;
 use crate::messages::budget::{Backlog, cost};
-use crate::record::CopyRecord;
+use crate::record::{CopyRecord, SwapRecord};
 
 /// An owner that fails may have sent more events than its standby knows. Their numbers are skipped.
 pub(crate) const UNKNOWN_EVENTS_MAX: u64 = 1 << 32;
@@ -24,6 +24,8 @@ pub(crate) struct Standby {
     pub(crate) promised_until: Instant,
     /// The owner has sent everything, including the number of its last event.
     is_handed_over: bool,
+    /// Set if this node has the client's socket, and was asked to take over.
+    pub(crate) swap: Option<Box<SwapRecord>>,
     /// From now on, the owner can accept nothing for the connection.
     pub(crate) is_taking_over: bool,
 }
@@ -46,6 +48,7 @@ impl Standby {
             log_position: 0,
             promised_until: now,
             is_handed_over: false,
+            swap: None,
             is_taking_over: false,
         }
     }

@@ -161,6 +161,8 @@ impl<R> Queues<R> {
     pub(crate) fn suspend(&mut self, now: Instant, out: &mut Effects<R>) {
         if let Role::Owner(owner) = &mut self.role {
             owner.suspended_at.get_or_insert(now);
+            owner.relay = None;
+            owner.awaits_socket = false;
             owner.unwritten.discard(Position::MAX);
         }
         out.answer_all(self.outbox.close().map(|(caller, _)| caller), Err(DeliverError::Unknown));

@@ -10,6 +10,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::outbox::{Outbox, Position, Progress};
+use posthorn_types::ids::NodeRun;
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::publication::Received;
 
@@ -46,6 +47,10 @@ pub(crate) struct Owner<R> {
     pub(crate) wants_standby: bool,
     /// The place of the connection among those that this node has taken over. 0 if it began here.
     pub(crate) takeover: u64,
+    /// The other node that has the client's socket.
+    pub(crate) relay: Option<NodeRun>,
+    /// The client has kept its socket in a swap, but no task writes to it yet.
+    pub(crate) awaits_socket: bool,
 }
 
 impl<R> Default for Owner<R> {
@@ -58,6 +63,8 @@ impl<R> Default for Owner<R> {
             replication: None,
             wants_standby: false,
             takeover: 0,
+            relay: None,
+            awaits_socket: false,
         }
     }
 }
@@ -71,15 +78,42 @@ pub(crate) struct NewMessage {
 }
 
 impl<R> Owner<R> {
-    /// Continues a copy. The client has no socket yet.
+    /// Continues a copy. Except after a swap, the client has no socket yet.
     pub(crate) fn after(
         now: Instant,
         standby: Standby,
         limits: ResendLimits,
-        takeover: u64,
+        outbox: &mut Outbox<R>,
+        out: &mut Effects<R>,
     ) -> Owner<R> {
-        let (messages, received) = standby.messages.take_over(now, limits);
-        Owner { messages, received, suspended_at: Some(now), takeover, ..Owner::default() }
+        let mut replication = standby.swap.as_ref().filter(|swap| swap.keeps_copy).map(|_| {
+            let mut replication = Box::<Replication<R>>::default();
+            replication.protection =
+                Protection::swapped(standby.owner, standby.messages.last_record());
+            replication
+        });
+        let (messages, received) = standby.messages.take_over(now, limits, |message| {
+            let Some(replication) = &mut replication else { return };
+            let held = Held::Message(message.number);
+            replication.send(|| Record::Message(Box::new(message)), out);
+            replication.protection.hold(held);
+        });
+        let mut owner =
+            Owner { messages, received, replication, suspended_at: Some(now), ..Owner::default() };
+        if let Some(swap) = standby.swap {
+            owner.resume(now, swap.written, outbox);
+            owner.awaits_socket = true;
+        }
+        owner
+    }
+
+    /// The number of the last written message, unless some message or its sender waits for the socket.
+    pub(crate) fn written(&self, outbox: &Outbox<R>) -> Option<u64> {
+        let mut held = self.protection().into_iter().flat_map(Protection::held);
+        let is_awaited =
+            held.any(|own| matches!(own, Held::Answer(Progress::Written | Progress::Answered, _)));
+        let written = self.first_held().map_or(self.messages.last(), |first| first - 1);
+        (outbox.is_idle() && !is_awaited).then_some(written)
     }
 
     pub(crate) fn protection(&self) -> Option<&Protection<Held<R>>> {
@@ -231,12 +265,14 @@ impl<R> Owner<R> {
         }
     }
 
-    /// The client has returned. Queues what it has not acknowledged, except what the standby does not have yet.
-    pub(crate) fn resume(&mut self, now: Instant, outbox: &mut Outbox<R>) {
+    /// The client has returned. Queues the unacknowledged messages after `written`, except what the standby does not have yet.
+    pub(crate) fn resume(&mut self, now: Instant, written: u64, outbox: &mut Outbox<R>) {
+        debug_assert!(!self.awaits_socket, "the outbox has messages for another socket");
         self.suspended_at = None;
         let held = self.first_held();
         let resent = self.messages.resend(now, held.map_or(u64::MAX, |first| first - 1));
-        for number in resent.map(|(number, _)| number).collect::<Vec<_>>() {
+        let numbers = resent.map(|(number, _)| number).filter(|number| *number > written);
+        for number in numbers.collect::<Vec<_>>() {
             self.write(outbox, number);
         }
     }

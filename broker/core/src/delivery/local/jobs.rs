@@ -3,7 +3,6 @@
 //! It is a scan in slices, with one more backlog: that of its own jobs in progress.
 
 use std::collections::VecDeque;
-use std::mem;
 use std::sync::Arc;
 
 use posthorn_types::sync::Mutex;
@@ -20,6 +19,7 @@ const ADDED_SLICES_MAX: u64 = 4;
 pub(crate) struct Jobs<H: Host> {
     slices: Arc<Slices<H>>,
     running: Arc<Backlog<H>>,
+    threads: usize,
     queue: Mutex<Queue<H>>,
 }
 
@@ -29,14 +29,29 @@ type Job<H> = BoxThen<Unfinished<H>>;
 struct Queue<H: Host> {
     urgent: VecDeque<Job<H>>,
     others: VecDeque<Job<H>>,
-    has_turn: bool,
+    /// Those that are planned or in progress.
+    turns: usize,
 }
 
 impl<H: Host> Jobs<H> {
     pub(crate) fn new(host: &Arc<H>, slices: &Slices<H>, running_max: usize) -> Arc<Self> {
+        Jobs::on_threads(host, slices, running_max, 1)
+    }
+
+    pub(super) fn on_threads(
+        host: &Arc<H>,
+        slices: &Slices<H>,
+        running_max: usize,
+        threads: usize,
+    ) -> Arc<Self> {
         let running = Backlog::new(host, running_max - 1);
-        let queue = Queue { urgent: VecDeque::new(), others: VecDeque::new(), has_turn: false };
-        Arc::new(Jobs { slices: slices.behind(&running), running, queue: Mutex::new(queue) })
+        let queue = Queue { urgent: VecDeque::new(), others: VecDeque::new(), turns: 0 };
+        Arc::new(Jobs {
+            slices: slices.behind(&running),
+            running,
+            threads,
+            queue: Mutex::new(queue),
+        })
     }
 
     /// The job begins in a later turn.
@@ -65,7 +80,8 @@ impl<H: Host> Jobs<H> {
     fn change(self: &Arc<Self>, change: impl FnOnce(&mut Queue<H>)) {
         let mut queue = self.queue.lock();
         change(&mut queue);
-        if queue.len() > 0 && !mem::replace(&mut queue.has_turn, true) {
+        if queue.turns < queue.len().div_ceil(self.slices.size).min(self.threads) {
+            queue.turns += 1;
             drop(queue);
             let this = self.clone();
             self.slices.next(Box::new(move |()| this.take_turn()));
@@ -83,7 +99,7 @@ impl<H: Host> Jobs<H> {
             let Some(job) = self.queue.lock().take() else { break };
             job(unfinished);
         }
-        self.change(|queue| queue.has_turn = false);
+        self.change(|queue| queue.turns -= 1);
     }
 }
 

@@ -38,12 +38,12 @@ impl<H: Host> MemberSet<H> {
         self.chunks.iter().flat_map(|chunk| chunk.iter()).map(|(_, handle)| handle)
     }
 
-    /// Whether this very handle is a member. This node may have a later copy of its connection.
+    /// Whether this very handle is a member. This node may have others for its connection.
     pub(super) fn contains(&self, handle: &Arc<Handle<H>>) -> bool {
-        matches!(self.find(handle), (chunk, Ok(index)) if Arc::ptr_eq(&self.chunks[chunk][index].1, handle))
+        self.find(handle).1.is_ok()
     }
 
-    /// False if it replaces a handle of the same connection.
+    /// False if it is a member already.
     pub(super) fn insert(&mut self, handle: &Arc<Handle<H>>) -> bool {
         let ((at, found), entry) = (self.find(handle), (key(handle).0, handle.clone()));
         if self.chunks.is_empty() {
@@ -76,13 +76,22 @@ impl<H: Host> MemberSet<H> {
         }
     }
 
-    /// The chunk for a connection, and its place there.
-    fn find(&self, handle: &Handle<H>) -> (usize, Result<usize, usize>) {
+    /// The chunk for a handle, and its place there.
+    fn find(&self, handle: &Arc<Handle<H>>) -> (usize, Result<usize, usize>) {
         let (number, id) = key(handle);
         let compare =
             |(own, other): &Entry<H>| own.cmp(&number).then_with(|| other.info.connection.cmp(&id));
         let at = self.chunks.partition_point(|chunk| compare(&chunk[0]).is_le()).saturating_sub(1);
-        (at, self.chunks.get(at).map_or(Err(0), |chunk| chunk.binary_search_by(compare)))
+        let Some(chunk) = self.chunks.get(at) else { return (0, Err(0)) };
+        let end = chunk.partition_point(|entry| compare(entry).is_le());
+        // During a swap, the connection is here twice.
+        let backwards = (0..=at).rev().flat_map(|own| {
+            let entries = if own == at { &chunk[..end] } else { &self.chunks[own][..] };
+            entries.iter().enumerate().rev().map(move |(index, entry)| (own, index, entry))
+        });
+        let mut same = backwards.take_while(|(.., entry)| compare(entry).is_eq());
+        let found = same.find(|(.., (_, other))| Arc::ptr_eq(other, handle));
+        found.map_or((at, Err(end)), |(own, index, _)| (own, Ok(index)))
     }
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod backlog;
 pub(crate) mod broadcast_log;
 pub(crate) mod fan_out;
 pub(crate) mod feeds;
+pub(crate) mod frame_names;
 pub mod handle;
 pub(crate) mod jobs;
 mod keys;
@@ -39,6 +40,7 @@ use crate::delivery::local::acknowledgements::Acknowledgements;
 use crate::delivery::local::backlog::Backlog;
 use crate::delivery::local::broadcast_log::BroadcastLog;
 use crate::delivery::local::handle::Handle;
+use crate::delivery::local::jobs::Jobs;
 use crate::delivery::local::keys::Keys;
 use crate::delivery::local::registry::Registry;
 use crate::delivery::local::replicator::Replicator;
@@ -55,7 +57,7 @@ use crate::delivery::settings::Settings;
 const BACKLOG_SLICES: usize = 8;
 /// With more returns in progress than this part of a slice, they are waiting for the cluster.
 const RETURNS_SHARE: usize = 4;
-/// Scans and new copies may fill this part of the backlog of records. The rest is for broadcasts, whose senders are waiting.
+/// Scans may fill this part of the backlog of records. The rest is for broadcasts and new copies, which take turns.
 const BACKGROUND_SHARE: usize = 4;
 
 /// This node's connections, and the state that they share.
@@ -77,6 +79,9 @@ pub struct Local<H: Host> {
     pub(crate) paced: Arc<Slices<H>>,
     /// For work that also changes standbys, and so waits for the disks.
     pub(crate) repairing: Arc<Slices<H>>,
+    /// The same for new copies, which do not give way to broadcasts.
+    pub(crate) copying: Arc<Slices<H>>,
+    workers: usize,
     recovery_timeout: Duration,
     pub(crate) keys: Keys,
     passed_on: AtomicU64,
@@ -90,6 +95,8 @@ pub(crate) struct Backlogs<H: Host> {
     pub(crate) changes: Arc<Backlog<H>>,
     /// Returning clients that have not got their connection yet.
     pub(crate) returns: Arc<Backlog<H>>,
+    /// New copies that wait for their turn.
+    pub(crate) repairs: Arc<Backlog<H>>,
     /// For the first two.
     limit: usize,
 }
@@ -105,6 +112,8 @@ impl<H: Host> Local<H> {
         let slices = Slices::new(host, settings.slice);
         let paced = slices.behind(&backlogs.records);
         let repairing = paced.behind(&backlogs.changes);
+        let copying =
+            slices.beyond(&backlogs.records, backlogs.reserve()).behind(&backlogs.changes);
         let rules = HistoryRules::new(host, peers);
         let members = Arc::new(TopicMembers::new(host, &rules));
         Arc::new(Local {
@@ -123,10 +132,22 @@ impl<H: Host> Local<H> {
             slices,
             paced,
             repairing,
+            copying,
+            workers: settings.workers,
             recovery_timeout: settings.recovery_timeout,
             keys: Keys::new(host.now(), settings.key_bytes_max),
             passed_on: AtomicU64::new(0),
         })
+    }
+
+    /// The number of copies, takeovers or other moves of one kind that may wait for other nodes at the same time.
+    pub(crate) fn window(&self) -> usize {
+        self.slices.size * self.workers.max(2)
+    }
+
+    /// A queue for these, on which all threads can work.
+    pub(crate) fn parallel_jobs(&self, slices: &Slices<H>) -> Arc<Jobs<H>> {
+        Jobs::on_threads(&self.host, slices, self.window(), self.workers)
     }
 
     /// The connection has ended at this node, or has moved. It may be called again.
@@ -229,13 +250,18 @@ impl<H: Host> Backlogs<H> {
             records: Backlog::new(host, limit / BACKGROUND_SHARE),
             changes: Backlog::new(host, limit),
             returns: Backlog::new(host, settings.slice / RETURNS_SHARE),
+            repairs: Backlog::new(host, BACKLOG_SLICES * settings.slice),
             limit,
         }
     }
 
     /// Continues once a broadcast may send further records.
     fn when_room_for_broadcast(&self, then: impl Then<()>) {
-        self.records.when_room_beyond(self.limit - self.limit / BACKGROUND_SHARE, then);
+        self.records.when_room_beyond(self.reserve(), then);
+    }
+
+    fn reserve(&self) -> usize {
+        self.limit - self.limit / BACKGROUND_SHARE
     }
 
     /// A paused node commits nothing, but still delivers what others publish.
@@ -246,7 +272,7 @@ impl<H: Host> Backlogs<H> {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.records.len() + self.changes.len() + self.returns.len()
+        self.records.len() + self.changes.len() + self.returns.len() + self.repairs.len()
     }
 }
 
@@ -256,6 +282,7 @@ impl<H: Host> Clone for Backlogs<H> {
             records: self.records.clone(),
             changes: self.changes.clone(),
             returns: self.returns.clone(),
+            repairs: self.repairs.clone(),
             limit: self.limit,
         }
     }

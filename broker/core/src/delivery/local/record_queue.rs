@@ -232,6 +232,7 @@ fn payload_bytes<'r>(record: &'r Record, payloads: &mut Payloads<'r>) -> usize {
         | Record::Succeeded(_)
         | Record::Permit(_)
         | Record::HandOver
+        | Record::Swap(_)
         | Record::End => 0,
     }
 }

@@ -12,18 +12,21 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
+use posthorn_cluster::directory::VERSION_6;
 use posthorn_cluster::update_batcher;
 use posthorn_session::effects::Change;
 use posthorn_session::effects::{Effects, ToStandby};
-use posthorn_session::record::{Numbered, Refused};
+use posthorn_session::record::{Numbered, Record, Refused};
 use posthorn_session::{Session, StandbyEvent};
 use posthorn_types::ids::NodeRun;
 use posthorn_types::sync::{Mutex, MutexGuard};
 
 use crate::delivery::host::{Event, Host, Responder};
 use crate::delivery::local::Backlogs;
+use crate::delivery::local::frame_names::FrameNames;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::record_queue::{RECORDS_MAX, RecordQueue, Request, Sent, weight};
 use crate::delivery::local::slices::Slices;
@@ -51,6 +54,8 @@ pub(crate) struct Replicator<H: Host> {
     /// By lane, the links that were used since the last check. The limits for unacknowledged messages bound their queues.
     lanes: Vec<Mutex<BTreeMap<Link, LinkState<H>>>>,
     silent: Mutex<SilentStandbys>,
+    /// The frames that have got a name so far.
+    names: AtomicU64,
 }
 
 /// When each standby last failed to answer.
@@ -66,6 +71,7 @@ struct Link {
 
 struct LinkState<H: Host> {
     queue: RecordQueue<Sender<H>>,
+    names: FrameNames,
     /// Only one thread at a time sends, which keeps the order.
     is_sending: bool,
     /// The requests whose outcome the host has not reported. The link stays until then, so that no number is used twice.
@@ -95,6 +101,7 @@ impl<H: Host> Replicator<H> {
                 .map(|_| Mutex::default())
                 .collect(),
             silent: Mutex::default(),
+            names: AtomicU64::new(0),
         })
     }
 
@@ -104,21 +111,31 @@ impl<H: Host> Replicator<H> {
         handle: &Arc<Handle<H>>,
         records: impl IntoIterator<Item = ToStandby>,
     ) {
+        let mut records = records.into_iter().peekable();
+        let names_frames =
+            matches!(records.peek(), Some(ToStandby { record: Record::Copy(_), .. }))
+                && self.host.directory(|all| all.version() >= VERSION_6);
         // Neighbours in a fan-out share a lane. So its requests are large, and threads rarely meet.
         let (connection, lane) =
             (handle.info.connection, handle.info.connected_at_ms / 32 % self.lanes.len() as u64);
         let mut links = self.lanes[lane as usize].lock();
-        for ToStandby { standby, number, record } in records {
+        for ToStandby { standby, number, mut record } in records {
             let link = Link { owner: handle.owner, standby, lane };
             let state = links.entry(link).or_insert_with(|| {
                 self.clone().watch(link);
                 LinkState {
                     queue: RecordQueue::default(),
+                    names: FrameNames::default(),
                     is_sending: false,
                     unreported: 0,
                     refused: None,
                 }
             });
+            match &mut record {
+                Record::Copy(_) => state.names.expire(self.host.now()),
+                Record::Message(own) if names_frames => state.names.apply(own, &self.names),
+                _ => (),
+            }
             let record = Numbered { connection, number, record };
             self.backlogs.records.on_begun(weight(&record));
             state.queue.push(handle.clone(), record);
@@ -240,6 +257,9 @@ impl<H: Host> Replicator<H> {
                 state.refused = Some(number);
                 return None;
             }
+            if reply.is_err() {
+                state.names = FrameNames::default();
+            }
             let request = state.queue.on_outcome(number);
             self.begin_sending(link, state);
             request
@@ -283,13 +303,15 @@ impl<H: Host> Replicator<H> {
             let checks =
                 if self.peers.is_silent(link.standby) { CHECKS_IF_SILENT } else { CHECKS_MAX };
             let mut links = self.lanes[link.lane as usize].lock();
-            let Some(LinkState { queue, is_sending, unreported, .. }) = links.get_mut(&link) else {
+            let Some(LinkState { queue, names, is_sending, unreported, .. }) = links.get_mut(&link)
+            else {
                 return;
             };
             if queue.is_empty() && !*is_sending && *unreported == 0 {
                 links.remove(&link);
                 return;
             }
+            names.expire(self.host.now());
             let (is_waiting, stalled) = (queue.check() > 0, queue.take_stalled(checks));
             links.get_mut(&link).into_iter().for_each(|state| self.begin_sending(link, state));
             drop(links);

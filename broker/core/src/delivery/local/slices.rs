@@ -9,8 +9,8 @@ use crate::delivery::local::backlog::Backlog;
 pub(crate) struct Slices<H: Host> {
     host: Arc<H>,
     pub(crate) size: usize,
-    /// Each slice waits for room in all of these.
-    backlogs: Vec<Arc<Backlog<H>>>,
+    /// Each slice waits for room in all of these. It may exceed their limits by the number.
+    backlogs: Vec<(Arc<Backlog<H>>, usize)>,
 }
 
 impl<H: Host> Slices<H> {
@@ -20,7 +20,12 @@ impl<H: Host> Slices<H> {
 
     /// The same slices, which also wait for this backlog.
     pub(crate) fn behind(&self, backlog: &Arc<Backlog<H>>) -> Arc<Self> {
-        let backlogs = self.backlogs.iter().chain([backlog]).cloned().collect();
+        self.beyond(backlog, 0)
+    }
+
+    /// The same for work that may exceed the backlog's limit by `reserve`.
+    pub(super) fn beyond(&self, backlog: &Arc<Backlog<H>>, reserve: usize) -> Arc<Self> {
+        let backlogs = self.backlogs.iter().cloned().chain([(backlog.clone(), reserve)]).collect();
         Arc::new(Slices { host: self.host.clone(), size: self.size, backlogs })
     }
 
@@ -56,12 +61,14 @@ impl<H: Host> Slices<H> {
 
     /// The work that all backlogs have got so far.
     pub(super) fn begun(&self) -> u64 {
-        self.backlogs.iter().map(|backlog| backlog.begun()).sum()
+        self.backlogs.iter().map(|(backlog, _)| backlog.begun()).sum()
     }
 
     fn wait_from(self: Arc<Self>, index: usize, then: BoxThen<()>) {
         match self.backlogs.get(index).cloned() {
-            Some(backlog) => backlog.when_room(move |()| self.wait_from(index + 1, then)),
+            Some((backlog, reserve)) => {
+                backlog.when_room_beyond(reserve, move |()| self.wait_from(index + 1, then));
+            }
             None => self.host.later(|| then(())),
         }
     }

@@ -6,7 +6,9 @@
 //! * A request that still waits for synchronization at its deadline is never sent, and is reported as not delivered.
 //! * When the owner is evicted, requests that were not sent yet are reported as gone, unless a standby continues the
 //!   connection. The others are reported as unknown.
-//! * Nothing is sent twice: only the host knows how far a request got.
+//! * A request is sent again only if it was rejected because its connection moves. [`flights`] keeps the order meanwhile.
+
+mod flights;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -17,9 +19,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use posthorn_auth::scope::Scope;
+use posthorn_session::Session;
 use posthorn_types::ids::{ConnectionId, DiskId, NodeRun};
 use posthorn_types::message::command::{Command, ConnectionRequest};
-use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::outcome::{Answered, DeliverError};
 use posthorn_types::sync::Mutex;
 
 use crate::delivery::commands::Commands;
@@ -28,11 +31,15 @@ use crate::delivery::local::handle::Handle;
 use crate::delivery::local::registry::Registry;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{Lost, PeerReply, PeerRequest, ReplyHandler};
+use crate::delivery::posts::flights::{Flights, Hold, Next, Ticket};
 use crate::delivery::standby::copies::Copies;
 
 /// Maximum number of requests waiting in one queue. Further ones are rejected as busy.
 const WAITING_MAX: usize = 16 * 1024;
 const DEADLINE_RESOLUTION: Duration = Duration::from_millis(50);
+/// How long requests wait for a connection that moves, and their first pause. Afterwards they are reported as not delivered.
+const MOVE_MAX: Duration = Duration::from_secs(5);
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
 
 /// Routes the commands for single connections.
 pub struct Posts<H: Host> {
@@ -44,6 +51,7 @@ pub struct Posts<H: Host> {
     disk: DiskId,
     /// Requests that wait until the replica is synchronized, by [`Reason`].
     queues: [Queue; 2],
+    flights: Flights<Pending>,
 }
 
 /// Where a connection is, as far as this node knows.
@@ -93,14 +101,16 @@ struct Waiting {
 struct Forwarded<H: Host> {
     posts: Arc<Posts<H>>,
     owner: NodeRun,
-    connection: ConnectionId,
-    responder: Responder,
+    ticket: Ticket,
+    pending: Pending,
 }
 
 struct Pending {
     request: ConnectionRequest,
     scope: Scope,
     deadline: Instant,
+    /// How often it was rejected because of a move.
+    rejections: u32,
     responder: Responder,
 }
 
@@ -121,6 +131,7 @@ impl<H: Host> Posts<H> {
             commands: commands.clone(),
             disk,
             queues: Default::default(),
+            flights: Flights::default(),
         })
     }
 
@@ -132,7 +143,7 @@ impl<H: Host> Posts<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let pending = Pending { request, scope, deadline, responder };
+        let pending = Pending { request, scope, deadline, rejections: 0, responder };
         // It must not overtake those that wait.
         let waits = self.queue(Reason::Unknown).has(pending.request.connection);
         let unsent = if waits { Some((pending, Reason::Unknown)) } else { self.try_send(pending) };
@@ -158,10 +169,23 @@ impl<H: Host> Posts<H> {
     ) {
         let connection = request.connection;
         // A later run of this node may have taken it over.
-        if let Some(handle) = self.registry.get(connection) {
+        let mut own = self.registry.get(connection);
+        let mut waits = own.is_none() && self.hurry(connection);
+        // A connection that was taken over is registered before its copy is removed.
+        own = own.or_else(|| self.registry.get(connection));
+        waits |=
+            self.flights.is_blocked(connection) && own.as_ref().is_some_and(|own| !own.has_moved());
+        if waits {
+            // If it were rejected, the sender's next request could overtake it.
+            let deadline = self.host.now() + MOVE_MAX;
+            let scope = Scope::everyone();
+            let pending =
+                Pending { request: request.clone(), scope, deadline, rejections: 0, responder };
+            return drop(self.enter(None, pending));
+        }
+        if let Some(handle) = own {
             return self.deliver(&handle, &request.command, responder);
         }
-        self.hurry(connection);
         match self.host.lease_status().known() {
             Some(run) if run == owner => responder(Err(self.absent(connection))),
             // This replica may not know yet whether the connection of the earlier run has moved.
@@ -214,19 +238,111 @@ impl<H: Host> Posts<H> {
 
     /// Returns the request if it must wait until the replica is synchronized.
     fn try_send(self: &Arc<Self>, pending: Pending) -> Option<(Pending, Reason)> {
-        match self.find(pending.request.connection, &pending.scope) {
-            Location::Here(handle) => {
-                self.deliver(&handle, &pending.request.command, pending.responder);
-            }
-            Location::At { owner, .. } => self.forward(owner, pending),
-            Location::Moving { .. } => {
-                self.hurry(pending.request.connection);
-                pending.fail(DeliverError::MOVED);
-            }
+        let id = pending.request.connection;
+        let location = self.find(id, &pending.scope);
+        match &location {
             Location::Foreign => return Some((pending, Reason::Foreign)),
             Location::Nowhere => return Some((pending, Reason::Unknown)),
+            Location::Here(handle) if !handle.read(Session::is_reliable) => {
+                self.deliver(handle, &pending.request.command, pending.responder);
+            }
+            // An earlier run of this node had it.
+            Location::Moving { .. } if !self.copies.continues(id) => {
+                pending.fail(DeliverError::MOVED);
+            }
+            Location::Here(_) | Location::At { .. } | Location::Moving { .. } => {
+                let (ticket, pending) = self.enter(location.run(), pending)?;
+                self.dispatch(&location, ticket, pending);
+            }
         }
         None
+    }
+
+    /// Returns the request if it can be sent now.
+    fn enter(
+        self: &Arc<Self>,
+        target: Option<NodeRun>,
+        pending: Pending,
+    ) -> Option<(Ticket, Pending)> {
+        let id = pending.request.connection;
+        let entered = self.flights.enter(id, target, pending);
+        entered.map_err(|hold| self.on_hold(id, hold, Err(DeliverError::BUSY))).ok()
+    }
+
+    fn dispatch(self: &Arc<Self>, location: &Location<H>, ticket: Ticket, pending: Pending) {
+        let request = pending.request.clone();
+        let posts = self.clone();
+        match *location {
+            Location::Here(ref handle) => {
+                let responder = move |answered| posts.on_answer(ticket, pending, answered);
+                self.deliver(handle, &request.command, Box::new(responder));
+            }
+            Location::At { owner, .. } => {
+                let timeout = pending.deadline.saturating_duration_since(self.host.now());
+                let lane = request.connection.hash64();
+                let request = PeerRequest::Connection(Cow::Borrowed(&request));
+                self.host.send(
+                    owner,
+                    lane,
+                    request,
+                    timeout,
+                    Forwarded { posts, owner, ticket, pending },
+                );
+            }
+            Location::Moving { .. } | Location::Foreign | Location::Nowhere => {
+                self.on_answer(ticket, pending, Err(DeliverError::MOVED));
+            }
+        }
+    }
+
+    fn on_answer(self: &Arc<Self>, ticket: Ticket, mut pending: Pending, answered: Answered) {
+        let id = pending.request.connection;
+        let is_rejected = matches!(answered, Err(DeliverError::MOVED));
+        pending.rejections += u32::from(is_rejected);
+        let hold = self.flights.on_answer(id, ticket, is_rejected, pending);
+        self.on_hold(id, hold, answered);
+    }
+
+    fn on_hold(self: &Arc<Self>, id: ConnectionId, hold: Hold<Pending>, answered: Answered) {
+        match hold {
+            Hold::First => self.clone().resume_later(id, self.host.now()),
+            Hold::Behind => (),
+            Hold::Not(pending) => (pending.responder)(answered),
+        }
+    }
+
+    fn resume_later(self: Arc<Self>, id: ConnectionId, since: Instant) {
+        self.hurry(id);
+        let pause = ((self.host.now() - since) / 2).clamp(FIRST_PAUSE, DEADLINE_RESOLUTION);
+        self.host.clone().after(pause, move || self.resume(id, since));
+    }
+
+    /// Sends the requests that were held since this time, if their connection can take them.
+    fn resume(self: Arc<Self>, id: ConnectionId, since: Instant) {
+        let now = self.host.now();
+        let location = self.find(id, &Scope::everyone());
+        let has_ended = matches!(location, Location::Nowhere);
+        let is_lost = |run| {
+            now >= since + MOVE_MAX / 2 || self.peers.is_silent(run) || !self.peers.is_current(run)
+        };
+        // Its sender must learn in time that it was not delivered.
+        let is_late = |own: &Pending| {
+            has_ended || now >= since + MOVE_MAX || own.deadline <= now + 2 * DEADLINE_RESOLUTION
+        };
+        for failed in self.flights.resume(id, is_lost, is_late) {
+            match has_ended {
+                true => self.wait(failed, Reason::Unknown),
+                false => failed.fail(DeliverError::MOVED),
+            }
+        }
+        loop {
+            let is_due = |own: &Pending| now >= since + own.pause();
+            match self.flights.next(id, location.run(), is_due) {
+                Next::Send(ticket, pending) => self.dispatch(&location, ticket, pending),
+                Next::Wait => return self.resume_later(id, since),
+                Next::Done => return,
+            }
+        }
     }
 
     fn deliver(self: &Arc<Self>, handle: &Arc<Handle<H>>, command: &Command, responder: Responder) {
@@ -236,20 +352,13 @@ impl<H: Host> Posts<H> {
         }
     }
 
-    fn forward(self: &Arc<Self>, owner: NodeRun, pending: Pending) {
-        let Pending { request, deadline, responder, .. } = pending;
-        let (connection, request) =
-            (request.connection, PeerRequest::Connection(Cow::Borrowed(&request)));
-        let timeout = deadline.saturating_duration_since(self.host.now());
-        let forwarded = Forwarded { posts: self.clone(), owner, connection, responder };
-        self.host.send(owner, connection.hash64(), request, timeout, forwarded);
-    }
-
-    /// The sender will repeat its request. So the connection does not wait for its turn to be taken over.
-    fn hurry(&self, connection: ConnectionId) {
-        if self.copies.is_arriving(connection) {
+    /// True if this node is about to take the connection over. Then that does not wait for its turn.
+    fn hurry(&self, connection: ConnectionId) -> bool {
+        let is_arriving = self.copies.is_arriving(connection);
+        if is_arriving {
             self.copies.take_over(connection, Box::new(drop));
         }
+        is_arriving
     }
 
     /// The outcome for a connection that is not where it was expected.
@@ -313,7 +422,8 @@ impl<H: Host> Posts<H> {
 
     pub(crate) fn len(&self) -> usize {
         let len = |waiting: &Waiting| waiting.count + waiting.by_connection.len();
-        self.queues.iter().map(|queue| len(&queue.waiting.lock())).sum()
+        self.queues.iter().map(|queue| len(&queue.waiting.lock())).sum::<usize>()
+            + self.flights.len()
     }
 
     fn queue(&self, reason: Reason) -> &Queue {
@@ -328,16 +438,28 @@ impl<H: Host> ReplyHandler for Forwarded<H> {
             Ok(_) => Err(DeliverError::Unknown),
             Err(lost) => Err(self.explain(lost)),
         };
-        (self.responder)(answered);
+        self.posts.on_answer(self.ticket, self.pending, answered);
     }
 
     fn explain(&self, lost: Lost) -> DeliverError {
-        let Forwarded { posts, owner, connection, .. } = self;
+        let Forwarded { posts, owner, pending, .. } = self;
         match lost {
             Lost::Busy => DeliverError::BUSY,
-            Lost::NotSent if !posts.peers.is_current(*owner) => posts.absent(*connection),
+            Lost::NotSent if !posts.peers.is_current(*owner) => {
+                posts.absent(pending.request.connection)
+            }
             Lost::NotSent | Lost::Refused => DeliverError::OWNER_UNREACHABLE,
             Lost::Unknown => DeliverError::Unknown,
+        }
+    }
+}
+
+impl<H: Host> Location<H> {
+    fn run(&self) -> Option<NodeRun> {
+        match self {
+            Location::Here(handle) => Some(handle.owner),
+            Location::At { owner, .. } => Some(*owner),
+            Location::Moving { .. } | Location::Foreign | Location::Nowhere => None,
         }
     }
 }
@@ -377,6 +499,11 @@ impl Waiting {
 }
 
 impl Pending {
+    /// Before the next attempt. This replica may be slow to learn of a move.
+    fn pause(&self) -> Duration {
+        FIRST_PAUSE.saturating_mul(1 << (self.rejections.min(26) / 2))
+    }
+
     fn fail(self, error: DeliverError) {
         (self.responder)(Err(error));
     }

@@ -205,7 +205,7 @@ impl<H: Host> Receiver<H> {
         fan_out: FanOut,
     ) {
         let Local { log, rounds, .. } = &*self.local;
-        let logged = publication.filter(|_| self.copies.count() > 0 && fan_out.may_reach_copies());
+        let logged = publication.filter(|_| self.copies.need_log() && fan_out.may_reach_copies());
         let trim = logged.and_then(|id| log.append(self.host.now(), id, request));
         let publish = LargePublish {
             receiver: self.clone(),

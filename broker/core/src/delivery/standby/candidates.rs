@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use posthorn_cluster::placement;
+use posthorn_session::Session;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::sync::Mutex;
 
@@ -47,12 +48,13 @@ impl<H: Host> Candidates<H> {
         })
     }
 
-    /// The runs that can be the standby, the best first.
+    /// The runs that can be the standby, the best first. Among equals, that is the one with the client's socket.
     pub(super) fn of(&self, handle: &Handle<H>) -> Vec<NodeRun> {
         let id = handle.info.connection;
         let mut candidates = self.host.directory(|all| placement::standbys(all, id, handle.owner));
         candidates.retain(|run| !self.host.is_behind(run.node));
-        candidates.sort_by_cached_key(|run| self.fitness(*run));
+        let relay = handle.read(Session::relay);
+        candidates.sort_by_cached_key(|run| (self.fitness(*run), relay != Some(*run)));
         candidates
     }
 

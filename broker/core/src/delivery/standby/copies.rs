@@ -3,10 +3,12 @@
 //! A copy is a member of the connection's topics, so that the directory names this node for them, and messages for the
 //! topics arrive here, too. It does nothing else until this node has taken the connection over.
 //!
-//! The connections of an evicted run take turns. One that a client or a backend waits for is taken over at once.
+//! The connections of an evicted run take turns. One that a client or a backend waits for is taken over at once. The eviction has
+//! decided who owns them, so they wait for no commit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use posthorn_cluster::update_batcher::Change;
@@ -40,8 +42,6 @@ const UNNAMED_PER_ENTRY: Duration = Duration::from_millis(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Prolongs that interval, so that the checks take a small part of one core at any size.
 const INTERVAL_PER_COPY: Duration = Duration::from_micros(200);
-/// Takeovers that share their commits, in slices.
-const TAKEOVER_SLICES: usize = 2;
 
 /// The copies of other nodes' connections.
 pub struct Copies<H: Host> {
@@ -53,6 +53,8 @@ pub struct Copies<H: Host> {
     find_protocol: FindProtocol,
     /// Changed only while `state` is locked.
     pub(crate) by_id: Arc<Registry<H>>,
+    /// The number of empty copies that wait for a swap. They are members of topics, but nobody can take them over.
+    empty: AtomicUsize,
     payloads: Payloads,
     orphans: Arc<Jobs<H>>,
     state: Mutex<State>,
@@ -62,6 +64,8 @@ pub struct Copies<H: Host> {
 struct State {
     /// Callers that wait while this node takes a connection over.
     takers: BTreeMap<ConnectionId, Vec<BoxThen<bool>>>,
+    /// The copies of swaps in progress. This node may still own their connections.
+    swapping: BTreeSet<ConnectionId>,
     /// Number of connections that this node has taken over so far.
     takeovers: u64,
     /// Number of takeovers in progress.
@@ -88,8 +92,9 @@ impl<H: Host> Copies<H> {
             gate: gate.clone(),
             find_protocol,
             by_id: Arc::default(),
+            empty: AtomicUsize::new(0),
             payloads: Payloads::default(),
-            orphans: Jobs::new(host, &local.slices, TAKEOVER_SLICES * local.slices.size),
+            orphans: local.parallel_jobs(&local.slices.behind(&local.backlogs.changes)),
             state: Mutex::default(),
         })
     }
@@ -98,8 +103,18 @@ impl<H: Host> Copies<H> {
         self.get(id).is_some()
     }
 
+    /// Whether this node continues a connection of an evicted run, or is about to.
+    pub fn continues(&self, id: ConnectionId) -> bool {
+        self.has(id) || self.local.registry.get(id).is_some()
+    }
+
     pub fn count(&self) -> usize {
         self.by_id.len()
+    }
+
+    /// Whether some copy may read the log of broadcasts.
+    pub(crate) fn need_log(&self) -> bool {
+        self.empty.load(Ordering::SeqCst) > 0 || self.count() > 0
     }
 
     pub(crate) fn takeovers(&self) -> u64 {
@@ -135,7 +150,7 @@ impl<H: Host> Copies<H> {
         then: impl Then<Refused>,
     ) {
         let (tally, mut refused) = (Tally::new(Refused::new(), then), Refused::new());
-        self.payloads.share(&mut records, &self.local.budget);
+        self.payloads.share(owner, &mut records, &self.local.budget);
         for Numbered { connection, number, record } in records {
             if refused.iter().any(|(other, _)| *other == connection) {
                 continue;
@@ -147,6 +162,8 @@ impl<H: Host> Copies<H> {
             };
             let applied = match record {
                 Record::Copy(copy) => self.begin_copy(connection, owner, number, &copy, later),
+                // This node does not know the frame by that name.
+                Record::Message(message) if message.frame_name > 0 => None,
                 record => self.apply_record(connection, owner, number, record, later),
             };
             refused.extend(applied.is_none().then_some((connection, number)));
@@ -198,16 +215,7 @@ impl<H: Host> Copies<H> {
         copy: &CopyRecord,
         later: impl FnOnce() -> BoxThen<bool>,
     ) -> Option<()> {
-        let (run, since) = (self.host.lease_status().may_act()?, self.host.now());
-        let info = ConnectionInfo::decode(id, &copy.context).ok()?;
-        let attachment = self.host.attach_copy(&info).filter(|_| !self.local.budget.is_full())?;
-        let record = (owner, number, copy);
-        let (mut session, groups) =
-            Session::of_copy((since, &self.local.budget), record, self.find_protocol)?;
-        self.gate.on_copy();
-        self.local.log.begin_copy(&mut session);
-        let audiences = session.profile.audiences(&info);
-        let handle = Handle::new(&self.local, info, run, session, attachment);
+        let (handle, audiences) = self.create(id, (owner, number, copy))?;
         let state = self.state.lock();
         // If it has the connection, this node has not noticed yet that it lost it.
         if state.takers.contains_key(&id) || self.local.registry.get(id).is_some() {
@@ -217,10 +225,67 @@ impl<H: Host> Copies<H> {
         self.by_id.insert(handle.clone());
         self.host.on_event(Event::Copies(self.count()));
         drop(state);
-        let audiences = audiences.into_iter().chain(groups.into_iter().map(Audience::Group));
-        self.join_copy(&handle, audiences, later());
+        self.join_copy(&handle, audiences.into_iter(), later());
         former.into_iter().for_each(|former| self.local.end(&former));
         Some(())
+    }
+
+    /// A copy, and the topics that it must join.
+    fn create(
+        &self,
+        id: ConnectionId,
+        record: (NodeRun, u64, &CopyRecord),
+    ) -> Option<(Arc<Handle<H>>, Vec<Audience>)> {
+        let (run, since) = (self.host.lease_status().may_act()?, self.host.now());
+        let info = ConnectionInfo::decode(id, &record.2.context).ok()?;
+        let attachment = self.host.attach_copy(&info).filter(|_| !self.local.budget.is_full())?;
+        let (mut session, groups) =
+            Session::of_copy((since, &self.local.budget), record, self.find_protocol)?;
+        self.gate.on_copy();
+        self.local.log.begin_copy(&mut session);
+        let mut audiences = session.profile.audiences(&info);
+        audiences.extend(groups.into_iter().map(Audience::Group));
+        Some((Handle::new(&self.local, info, run, session, attachment), audiences))
+    }
+
+    /// The copy for a swap with `to`. The owner's session keeps its topics in the directory. [`Copies::end_empty`] must follow.
+    pub(super) fn begin_empty(
+        &self,
+        id: ConnectionId,
+        to: NodeRun,
+        copy: &CopyRecord,
+    ) -> Option<Arc<Handle<H>>> {
+        let (handle, audiences) = self.create(id, (to, 0, copy))?;
+        self.empty.fetch_add(1, Ordering::SeqCst);
+        if self.local.members.join(&handle, audiences, &Replay::default()).has_failed() {
+            self.end_empty(&handle);
+            return None;
+        }
+        Some(handle)
+    }
+
+    /// The copy is complete, and takes the records of the next owner.
+    pub(super) fn on_swapping(&self, copy: &Arc<Handle<H>>) {
+        let mut state = self.state.lock();
+        state.swapping.insert(copy.info.connection);
+        self.by_id.insert(copy.clone());
+        self.host.on_event(Event::Copies(self.count()));
+    }
+
+    /// Keeps the copy only if the swap has made this node the standby. The replica must know the outcome.
+    pub(super) fn on_swapped(self: &Arc<Self>, copy: &Arc<Handle<H>>) {
+        let id = copy.info.connection;
+        if self.host.directory(|all| all.entry(id)?.standby) != Some(copy.owner) {
+            self.finish_takeover(copy, false);
+        }
+        self.state.lock().swapping.remove(&id);
+    }
+
+    pub(super) fn end_empty(&self, copy: &Arc<Handle<H>>) {
+        if !self.by_id.has(copy) && !self.local.registry.has(copy) {
+            self.local.end(copy);
+        }
+        self.empty.fetch_sub(1, Ordering::SeqCst);
     }
 
     fn join_copy(
@@ -273,16 +338,35 @@ impl<H: Host> Copies<H> {
     }
 
     fn commit_takeover(self: Arc<Self>, handle: Arc<Handle<H>>) {
-        let (this, id) = (self.clone(), handle.info.connection);
+        let id = handle.info.connection;
+        let run = handle.owner;
+        let host = self.host.clone();
+        if self.state.lock().swapping.contains(&id) {
+            return host.after(RETRY_PAUSE, || self.commit_takeover(handle));
+        }
+        let this = self.clone();
+        let copy = handle.clone();
+        let finish = move |is_owner| {
+            this.finish_takeover(&copy, is_owner);
+            this.state.lock().arriving -= 1;
+        };
+        if !self.by_id.has(&handle) {
+            return finish(false);
+        }
+        let is_heir = host.directory(|all| {
+            all.entry(id).is_some_and(|entry| entry.owner != run && all.holder(entry) == Some(run))
+        });
+        let swapped = handle.read(Session::swaps_with).map(|former| Change::Swapped(id, former));
         // The directory ignores this if the owner has named another standby before.
-        let change = self.host.change(handle.owner, Change::TakenOver(id));
-        self.host.when_committed(handle.owner, change, move |is_committed| {
-            let copy = handle.clone();
-            let finish = Box::new(move |is_owner| {
-                this.finish_takeover(&copy, is_owner);
-                this.state.lock().arriving -= 1;
-            });
-            if is_committed { handle.when_owned(finish) } else { finish(false) }
+        let change = host.change(run, swapped.unwrap_or(Change::TakenOver(id)));
+        if is_heir && change.is_some() {
+            let uncommitted = self.local.backlogs.changes.begin();
+            host.when_committed(run, change, |_| drop(uncommitted));
+            return finish(true);
+        }
+        host.when_committed(run, change, move |is_committed| match is_committed {
+            true => handle.when_owned(Box::new(finish)),
+            false => finish(false),
         });
     }
 
@@ -292,7 +376,7 @@ impl<H: Host> Copies<H> {
         }
         let (now, mut state) = (self.host.now(), self.state.lock());
         state.takeovers += 1;
-        handle.with(|session, _| session.take_over(now, state.takeovers));
+        handle.with(|session, out| session.take_over(now, state.takeovers, out));
         // Before the copy is removed, so that every request finds the connection.
         self.local.registry.insert(handle.clone());
         let takers = self.remove(&mut state, handle);
@@ -374,6 +458,7 @@ impl<H: Host> Copies<H> {
 
     /// Takes over the connections of evicted runs, and drops copies that are not needed any more.
     pub(crate) fn review(self: &Arc<Self>) {
+        self.payloads.review(self.host.now());
         if self.count() > 0 {
             self.gate.on_copy();
         }
@@ -411,7 +496,7 @@ impl<H: Host> Copies<H> {
             let is_wanted = !directory.is_over(run) && (named.is_some() || may_be_named());
             (is_wanted, named.is_some_and(|entry| directory.holder(entry) == Some(run)))
         });
-        if !is_wanted {
+        if !is_wanted && !self.state.lock().swapping.contains(&copy.info.connection) {
             // Unless a record or a takeover has come meanwhile. From here on, the copy refuses both.
             let is_dropped = copy.with(|session, out| {
                 (session.copied_at() == Some(copied_at)).then(|| session.end(out)).is_some()

@@ -15,6 +15,7 @@ mod payloads;
 pub(crate) mod repairs;
 mod skips;
 pub(crate) mod successors;
+pub(crate) mod swaps;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,7 +28,7 @@ use posthorn_types::message::outcome::Answered;
 
 use crate::delivery::host::{BoxThen, Host, Responder, Then};
 use crate::delivery::local::Local;
-use crate::delivery::local::backlog::Unfinished;
+use crate::delivery::local::backlog::{Backlog, Unfinished};
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::jobs::Jobs;
 use crate::delivery::peers::Peers;
@@ -38,8 +39,6 @@ use crate::delivery::standby::flush::Flushes;
 use crate::delivery::standby::gate::PublishGate;
 use crate::delivery::tally::Once;
 
-/// Paced copies that are on their way at the same time, in slices.
-const COPY_SLICES: usize = 2;
 /// How often this node tries to hand a connection over.
 const ATTEMPTS_MAX: u32 = 4;
 /// How long a returning client waits until all runs have answered.
@@ -52,8 +51,11 @@ pub struct Standbys<H: Host> {
     candidates: Arc<Candidates<H>>,
     flushes: Arc<Flushes<H>>,
     gate: Arc<PublishGate<H>>,
-    /// Copies that no client waits for. They give way to returning clients. A job ends when the standby has answered.
+    /// Copies that no client waits for. A job ends when the standby has answered.
     paced: Arc<Jobs<H>>,
+    /// Most of them first wait here, and give way to returning clients. A client that returns may want its copy at another node.
+    deferred: Arc<Jobs<H>>,
+    repairs: Arc<Backlog<H>>,
     /// The connections of reliable clients that a drain has begun to close so far.
     drained: AtomicUsize,
     /// The connections of a drain that wait for a standby, or for its takeover.
@@ -68,14 +70,15 @@ impl<H: Host> Standbys<H> {
         flushes: &Arc<Flushes<H>>,
         gate: &Arc<PublishGate<H>>,
     ) -> Arc<Self> {
-        let after_returns = local.repairing.behind(&local.backlogs.returns);
         Arc::new(Standbys {
             host: host.clone(),
             peers: peers.clone(),
             candidates: Candidates::new(host, peers, local),
             flushes: flushes.clone(),
             gate: gate.clone(),
-            paced: Jobs::new(host, &after_returns, COPY_SLICES * after_returns.size),
+            paced: local.parallel_jobs(&local.copying),
+            deferred: local.parallel_jobs(&local.slices.behind(&local.backlogs.returns)),
+            repairs: local.backlogs.repairs.clone(),
             drained: AtomicUsize::new(0),
             departing: AtomicUsize::new(0),
         })
@@ -86,7 +89,11 @@ impl<H: Host> Standbys<H> {
     pub fn keep_standby(self: &Arc<Self>, handle: &Arc<Handle<H>>) {
         handle.with(|session, _| session.keep_protected());
         if !handle.read(Session::needs_standby) {
-            return;
+            // A swap has chosen it.
+            return handle
+                .read(Session::standby)
+                .into_iter()
+                .for_each(|run| self.candidates.on_used(run));
         }
         self.gate.stay_active();
         if handle.read(Session::is_suspended) {
@@ -96,8 +103,11 @@ impl<H: Host> Standbys<H> {
         } else {
             // Clients may return faster than a standby takes their copies. All other records would wait behind these.
             let (this, handle) = (self.clone(), handle.clone());
-            self.paced
-                .push_urgent(move |job| this.assign_standby(&handle, Some(job), Box::new(drop)));
+            let waiting = self.repairs.begin();
+            self.paced.push_urgent(move |job| {
+                drop(waiting);
+                this.assign_standby(&handle, Some(job), Box::new(drop));
+            });
         }
     }
 
@@ -168,6 +178,15 @@ impl<H: Host> Standbys<H> {
             let ask = move |_| Self::ask_to_take_over(&asked, on_settled);
             connection.with(|session, out| session.calls.when_quiet(Box::new(ask), out));
         });
+        self.replace_standby(handle, to, on_copied);
+    }
+
+    fn replace_standby(
+        self: &Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        to: NodeRun,
+        on_copied: BoxThen<bool>,
+    ) {
         let (this, connection) = (self.clone(), handle.clone());
         let copy = move || this.try_standbys(&connection, vec![to], None, on_copied);
         match handle.read(Session::standby).filter(|standby| *standby != to) {
@@ -218,8 +237,14 @@ impl<H: Host> Standbys<H> {
     }
 
     fn ask_to_take_over(handle: &Arc<Handle<H>>, on_settled: Responder) {
+        let on_answer = Self::after_hand_over(handle, on_settled);
+        handle.with(|session, out| session.hand_over(on_answer, out));
+    }
+
+    /// Gets the standby's answer to a request to take over. Continues once the session knows which node owns it.
+    fn after_hand_over(handle: &Arc<Handle<H>>, on_settled: Responder) -> Responder {
         let connection = handle.clone();
-        let on_answer = move |answer: Answered| {
+        Box::new(move |answer: Answered| {
             if answer.is_err() {
                 return connection.with(|session, out| session.when_settled(on_settled, out));
             }
@@ -232,8 +257,7 @@ impl<H: Host> Standbys<H> {
                     session.when_settled(on_settled, out);
                 });
             }));
-        };
-        handle.with(|session, out| session.hand_over(Box::new(on_answer), out));
+        })
     }
 
     /// Gives a connection a standby, unless it has one. Tells whether it has one then.
@@ -250,7 +274,13 @@ impl<H: Host> Standbys<H> {
 
     fn assign_in_turn(self: &Arc<Self>, handle: Arc<Handle<H>>, then: BoxThen<bool>) {
         let this = self.clone();
-        self.paced.push(move |job| this.assign_standby(&handle, Some(job), then));
+        let waiting = self.repairs.begin();
+        self.deferred.push(move |place| {
+            this.paced.clone().push(move |job| {
+                drop((place, waiting));
+                this.assign_standby(&handle, Some(job), then);
+            });
+        });
     }
 
     /// Copies the connection to one candidate after another, beginning with the last, until one is its standby.
@@ -316,7 +346,7 @@ impl<H: Host> Standbys<H> {
     }
 
     fn are_copies_waiting(&self) -> bool {
-        self.paced.waiting() > 0
+        self.paced.waiting() + self.deferred.waiting() > 0
     }
 
     fn drained(&self) -> usize {
@@ -328,7 +358,7 @@ impl<H: Host> Standbys<H> {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.paced.len() + self.flushes.len()
+        self.paced.len() + self.deferred.len() + self.flushes.len()
     }
 }
 

@@ -22,7 +22,7 @@ use crate::delivery::standby::candidates::{Candidates, Fitness};
 use crate::delivery::tally::Tally;
 
 /// The copy of one in this many connections moves at a time, or one slice of them.
-const MOVING_SHARE: usize = 32;
+pub(super) const MOVING_SHARE: usize = 32;
 
 pub(super) struct Moves<H: Host> {
     host: Arc<H>,

@@ -16,12 +16,10 @@ use crate::delivery::settings::CHANGE_TIMEOUT;
 use crate::delivery::standby::Standbys;
 use crate::delivery::tally::Tally;
 
-/// The closes that the answers allow, and the connections that may be on their way, in slices.
-const ROOM_SLICES: usize = 2;
-
 pub struct Successors<H: Host> {
     peers: Arc<Peers<H>>,
     standbys: Arc<Standbys<H>>,
+    /// The closes that the answers allow, and the connections that may be on their way.
     room_max: usize,
     state: Mutex<State>,
 }
@@ -37,12 +35,12 @@ impl<H: Host> Successors<H> {
     pub(crate) fn new(
         peers: &Arc<Peers<H>>,
         standbys: &Arc<Standbys<H>>,
-        slice: usize,
+        room_max: usize,
     ) -> Arc<Self> {
         Arc::new(Successors {
             peers: peers.clone(),
             standbys: standbys.clone(),
-            room_max: ROOM_SLICES * slice,
+            room_max,
             state: Mutex::default(),
         })
     }

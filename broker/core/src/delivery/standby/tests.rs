@@ -269,7 +269,7 @@ impl Copied {
         let (copy, now) = (standby.copies.get(self.0.info.connection).unwrap(), standby.host.now());
         assert!(copy.begin_takeover(now));
         let work = copy.with(|session, out| {
-            session.take_over(now, 1);
+            session.take_over(now, 1, out);
             session.resume(now);
             session.take_work(now, false, usize::MAX, out)
         });

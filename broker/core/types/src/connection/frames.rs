@@ -104,6 +104,11 @@ const PING: OpCode = OpCode::Control(Control::Ping);
 const PONG: OpCode = OpCode::Control(Control::Pong);
 
 impl FrameReader {
+    /// Whether a new reader could continue.
+    pub fn is_between_messages(&self) -> bool {
+        self.unfinished.is_none()
+    }
+
     /// Reads up to the end of the next message or control frame, and removes what it has read. `None` if more bytes are
     /// needed. Nothing can be read after a fault.
     pub fn read(

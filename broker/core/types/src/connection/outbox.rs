@@ -237,6 +237,11 @@ impl<T> Outbox<T> {
         self.queue.is_empty()
     }
 
+    /// Whether neither a message nor a caller waits.
+    pub fn is_idle(&self) -> bool {
+        self.queue.is_empty() && self.waiting.is_none()
+    }
+
     /// Number of waiting messages.
     pub fn len(&self) -> usize {
         self.queue.len()

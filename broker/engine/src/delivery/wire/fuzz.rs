@@ -61,6 +61,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         key: None,
         position: None,
         acknowledged: 0,
+        frame_name: 0,
     };
     let all = [Record::Message(Box::new(message)), Record::State("{}".into()), Record::HandOver];
     let all = all.map(|record| Numbered { connection: ID, number: 1, record });

@@ -11,7 +11,7 @@ use posthorn_proto::cluster::v1::standby_record::Record as WireRecord;
 use posthorn_session::messages::awaited::AwaitedMessage;
 use posthorn_session::protocol::ClientRequest;
 use posthorn_session::record::RequestState;
-use posthorn_session::record::{CopyRecord, MessageRecord, Numbered, Record, Refused};
+use posthorn_session::record::{CopyRecord, MessageRecord, Numbered, Record, Refused, SwapRecord};
 use posthorn_types::connection::message::{Message, MessageKind};
 use posthorn_types::connection::recent::{Fingerprint, IdempotencyKey};
 use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
@@ -100,6 +100,10 @@ fn encode_record(now: Instant, own: &Numbered, last_payload: &mut Bytes) -> wire
         Record::Succeeded(ack_id) => WireRecord::Succeeded(*ack_id),
         Record::State(state) => WireRecord::State(state.clone()),
         Record::HandOver => WireRecord::HandOver(wire::Empty {}),
+        Record::Swap(swap) => WireRecord::Swap(wire::SwapRecord {
+            written: swap.written,
+            keeps_copy: swap.keeps_copy,
+        }),
         Record::End => WireRecord::End(wire::Empty {}),
     });
     encoded
@@ -131,6 +135,9 @@ fn decode_record(
         WireRecord::Succeeded(ack_id) => Record::Succeeded(ack_id),
         WireRecord::State(state) => Record::State(state),
         WireRecord::HandOver(wire::Empty {}) => Record::HandOver,
+        WireRecord::Swap(wire::SwapRecord { written, keeps_copy }) => {
+            Record::Swap(SwapRecord { written, keeps_copy })
+        }
         WireRecord::End(wire::Empty {}) => Record::End,
         WireRecord::Packed(_) => return None,
     };
@@ -267,8 +274,16 @@ fn encode_message(
     message: &MessageRecord,
     last_payload: &mut Bytes,
 ) -> wire::MessageRecord {
-    let MessageRecord { number, frame, expires_at, publication, key, position, acknowledged: _ } =
-        message;
+    let MessageRecord {
+        number,
+        frame,
+        expires_at,
+        publication,
+        key,
+        position,
+        frame_name,
+        acknowledged: _,
+    } = message;
     let Message { kind, payload, .. } = frame.message();
     let identity = |payload: &Bytes| (payload.as_ptr(), payload.len());
     let repeats_payload = !payload.is_empty() && identity(payload) == identity(last_payload);
@@ -278,6 +293,7 @@ fn encode_message(
         number: *number,
         payload: if repeats_payload { Bytes::new() } else { payload.clone() },
         repeats_payload,
+        frame_name: *frame_name,
         is_text: *kind == MessageKind::Text,
         fields_at: frame.fields_at() as u32,
         expires_in_ms: expires_in.map(|expires_in| expires_in.as_millis() as u64),
@@ -308,6 +324,7 @@ fn decode_message(
         key: key.transpose().ok()?,
         position: message.position.map(decode_position),
         acknowledged: 0,
+        frame_name: message.frame_name,
     })
 }
 
@@ -350,6 +367,7 @@ mod tests {
             key: None,
             position: None,
             acknowledged,
+            frame_name: 0,
         };
         let record = Record::Message(Box::new(message));
         Numbered { connection: ConnectionId::from_random([id; 16]), number: id.into(), record }

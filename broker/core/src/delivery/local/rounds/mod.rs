@@ -148,7 +148,7 @@ impl<H: Host> Rounds<H> {
 
     fn finish_round(self: &Arc<Self>, round: Round<H>) {
         let now = self.host.now();
-        let yields = !self.backlogs.returns.has_room();
+        let yields = !self.backlogs.returns.has_room() || !self.backlogs.repairs.has_room();
         let topic = round.topic.clone();
         // Before the answers, which bring the next requests.
         let pause = self.with_queue(&topic, |queue| queue.plan_pause(now, yields));

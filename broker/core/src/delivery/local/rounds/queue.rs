@@ -1,7 +1,7 @@
 //! The requests that wait for the rounds of one topic, and the pause between two rounds.
 //!
 //! Reaching a member costs much more than giving it a further message. So after a long round, the next one waits a moment for the
-//! senders that were just answered. It waits longer while returning clients need the processor.
+//! senders that were just answered. It waits longer while returning clients or many new copies need the processor.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The pause for further requests, as a part of the last round's time.
 const GATHERING_SHARE: f64 = 0.125;
 const GATHERING_MAX: Duration = Duration::from_millis(250);
-/// The same for returning clients, which so get two thirds of the time.
+/// The same for returning clients and new copies, which so get two thirds of the time.
 const YIELDING_SHARE: f64 = 2.0;
 const YIELDING_MAX: Duration = Duration::from_secs(12);
 /// Timers are no more exact.
@@ -117,7 +117,7 @@ impl<H: Host> Queue<H> {
         self.watchers.drain(..due).map(|(_, all)| all).collect()
     }
 
-    /// The pause after the round that has just visited its last member. If it `yields`, returning clients are waiting.
+    /// The pause after the round that has just visited its last member. If it `yields`, returning clients or new copies are waiting.
     pub(super) fn plan_pause(&self, now: Instant, yields: bool) -> Pause {
         let round = now - self.began_at;
         let time = match yields {

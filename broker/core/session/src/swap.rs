@@ -1,0 +1,109 @@
+//! The sessions' part of a swap: the standby, which has the client's socket, becomes the owner, and the owner becomes the standby.
+//!
+//! The owner's node first makes an empty copy, which collects published messages. At the moment of the swap, that copy gets
+//! everything else. The owner's session stays whole, so it just continues if the standby does not take over.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::tags::Tags;
+
+use crate::Session;
+use crate::copies::protection::Protection;
+use crate::copies::replication::Replicated;
+use crate::effects::Effects;
+use crate::profile::CopiedProfile;
+use crate::queues::Role;
+use crate::record::{CopyRecord, Record, SwapRecord};
+use crate::requests::unanswered::Unanswered;
+
+/// The facts that must not change between the empty copy and the swap. They decide which messages that copy collects.
+#[derive(PartialEq)]
+pub struct Terms {
+    pub to: NodeRun,
+    /// Shows a change that was undone again.
+    profiles: u64,
+    groups: BTreeSet<Arc<str>>,
+    tags: Tags,
+}
+
+/// The owner's state at the moment of the swap.
+pub struct Contents {
+    records: Vec<Record>,
+    last_record: u64,
+}
+
+impl Terms {
+    /// `None` unless the node that has the socket could take over.
+    pub fn of<R>(session: &Session<R>) -> Option<Terms> {
+        let owner = session.queues.owner().filter(|_| !session.is_over())?;
+        let is_ready = |own: &Protection<_>| own.is_protected() && own.standby() == owner.relay;
+        let replication = owner.replication.as_ref().filter(|own| is_ready(&own.protection))?;
+        Some(Terms {
+            to: owner.relay?,
+            profiles: replication.profiles,
+            groups: session.profile.groups().clone(),
+            tags: session.profile.tags().clone(),
+        })
+    }
+
+    /// The record to send, if the terms still hold and nothing is in progress for the client.
+    pub fn record<R>(&self, session: &Session<R>, keeps_copy: bool) -> Option<SwapRecord> {
+        let written = session.queues.owner()?.written(&session.queues.outbox)?;
+        let is_quiet = session.calls.in_flight() == 0
+            && session.queues.close_request.is_none()
+            && session.profile.unanswered().is_none_or(Unanswered::is_empty);
+        (is_quiet && Terms::of(session)? == *self).then_some(SwapRecord { written, keeps_copy })
+    }
+}
+
+/// The record for the empty copy.
+pub fn empty_copy<R>(session: &mut Session<R>, info: &ConnectionInfo) -> CopyRecord {
+    let was_changed = session.profile.is_changed();
+    let state = session.profile.copy();
+    if was_changed {
+        // The standby still lacks that change.
+        session.profile.set_changed();
+    }
+    CopyRecord {
+        context: info.encode().into(),
+        state,
+        last: 0,
+        received: Vec::new(),
+        published_keys: Vec::new(),
+        keys: Vec::new(),
+    }
+}
+
+/// Asks the standby to take over, and answers whether it has. Until then, the socket must be neither read nor written.
+pub fn begin<R>(session: &mut Session<R>, record: SwapRecord, caller: R, out: &mut Effects<R>) {
+    if let Some(replication) = session.queues.role.replication() {
+        replication.hand_over(Record::Swap(record), &mut session.profile, caller, out);
+    }
+}
+
+impl Contents {
+    /// Call this directly after [`begin`].
+    pub fn of<R>(now: Instant, session: &mut Session<R>, info: &ConnectionInfo) -> Contents {
+        Contents { records: session.records(now, info), last_record: session.last_record() }
+    }
+
+    /// `None` if the session is no empty copy.
+    pub fn fill<R>(self, now: Instant, session: &mut Session<R>) -> Option<()> {
+        let owner = session.copied_from()?;
+        let mut records = self.records.into_iter();
+        let Record::Copy(copy) = records.next()? else { return None };
+        session.profile.restore(CopiedProfile::decode(&copy.state)?);
+        let Role::Standby(empty) = session.become_copy(now, owner, 0, &copy) else { return None };
+        for (number, record) in (1..).zip(records) {
+            session.on_record(now, owner, number, record)?;
+        }
+        let standby = session.queues.role.standby()?;
+        standby.log_position = empty.log_position;
+        standby.messages.continue_from(now, self.last_record, empty.messages);
+        Some(())
+    }
+}

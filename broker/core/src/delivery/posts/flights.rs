@@ -1,0 +1,207 @@
+//! Keeps this node's requests for a connection in order while the connection moves.
+//!
+//! The unanswered requests for a connection are its *flight*, and have all gone to one run. A request for another run is *held*
+//! until they are answered. So is one that was rejected because of a move, and every request behind a held one.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::sync::{Mutex, MutexGuard};
+
+const SHARDS: usize = 64;
+/// For each shard. The requests that come back are limited by the lanes instead.
+const HELD_MAX: usize = 4096;
+
+/// `T` is a request.
+pub(super) struct Flights<T> {
+    shards: [Mutex<Shard<T>>; SHARDS],
+    /// The number of blocked flights. It is usually 0.
+    blocked: AtomicUsize,
+}
+
+struct Shard<T> {
+    flights: BTreeMap<ConnectionId, Flight<T>>,
+    /// Numbers requests and waves.
+    counter: u64,
+    held: usize,
+}
+
+struct Flight<T> {
+    target: Option<NodeRun>,
+    /// Changes when unanswered requests are given up.
+    wave: u64,
+    unanswered: usize,
+    /// The last request that may have had an effect. No earlier one may be repeated.
+    last_effect: u64,
+    /// Some request has come back since the last [`Flights::resume`].
+    is_rejected: bool,
+    /// Set while the flight is *blocked*: then one caller of [`Flights::next`] sends all its requests.
+    held: Option<BTreeMap<u64, T>>,
+}
+
+/// Identifies a request that was sent.
+#[derive(Clone, Copy)]
+pub(super) struct Ticket {
+    wave: u64,
+    number: u64,
+}
+
+/// The fate of a request that is not sent now.
+pub(super) enum Hold<T> {
+    /// The caller must see to the flight, until [`Flights::next`] is done.
+    First,
+    Behind,
+    /// The caller must answer it.
+    Not(T),
+}
+
+pub(super) enum Next<T> {
+    Send(Ticket, T),
+    Wait,
+    Done,
+}
+
+impl<T> Default for Flights<T> {
+    fn default() -> Flights<T> {
+        let shard = |_| Mutex::new(Shard { flights: BTreeMap::new(), counter: 0, held: 0 });
+        Flights { shards: std::array::from_fn(shard), blocked: AtomicUsize::new(0) }
+    }
+}
+
+impl<T> Flights<T> {
+    /// Lets a request go to `target`, or holds it. Without a target, it is always held.
+    pub(super) fn enter(
+        &self,
+        id: ConnectionId,
+        target: Option<NodeRun>,
+        request: T,
+    ) -> Result<(Ticket, T), Hold<T>> {
+        let Shard { flights, counter, held } = &mut *self.shard(id);
+        if *held >= HELD_MAX && flights.get(&id).map_or(target.is_none(), |own| !own.admits(target))
+        {
+            return Err(Hold::Not(request));
+        }
+        *counter += 1;
+        let flight = flights.entry(id).or_insert(Flight {
+            target,
+            wave: *counter,
+            unanswered: 0,
+            last_effect: 0,
+            is_rejected: false,
+            held: None,
+        });
+        if flight.admits(target) {
+            flight.unanswered += 1;
+            return Ok((Ticket { wave: flight.wave, number: *counter }, request));
+        }
+        *held += 1;
+        Err(self.hold(flight, *counter, request))
+    }
+
+    /// Holds a request again if it `is_rejected` because of a move, unless that could change the order.
+    pub(super) fn on_answer(
+        &self,
+        id: ConnectionId,
+        ticket: Ticket,
+        is_rejected: bool,
+        request: T,
+    ) -> Hold<T> {
+        let Shard { flights, held, .. } = &mut *self.shard(id);
+        let Some(flight) = flights.get_mut(&id).filter(|own| own.wave == ticket.wave) else {
+            return Hold::Not(request);
+        };
+        flight.unanswered -= 1;
+        if is_rejected {
+            flight.is_rejected = true;
+            *held += 1;
+            return self.hold(flight, ticket.number, request);
+        }
+        flight.last_effect = flight.last_effect.max(ticket.number);
+        if flight.unanswered == 0 && flight.held.is_none() {
+            flights.remove(&id);
+        }
+        Hold::Not(request)
+    }
+
+    /// Precedes the calls of [`Flights::next`]. Returns the held requests that are late, or were overtaken.
+    /// The flight no longer waits for the answers of a run that `is_lost`.
+    pub(super) fn resume(
+        &self,
+        id: ConnectionId,
+        is_lost: impl FnOnce(NodeRun) -> bool,
+        is_late: impl Fn(&T) -> bool,
+    ) -> Vec<T> {
+        let Shard { flights, counter, held } = &mut *self.shard(id);
+        let Some(flight) = flights.get_mut(&id) else { return Vec::new() };
+        if flight.unanswered > 0 && flight.target.is_some_and(is_lost) {
+            *counter += 1;
+            flight.wave = *counter;
+            flight.unanswered = 0;
+        }
+        flight.is_rejected &= flight.unanswered > 0;
+        let last_effect = flight.last_effect;
+        let failed = flight
+            .held
+            .get_or_insert_default()
+            .extract_if(.., |number, own| *number < last_effect || is_late(own));
+        let failed: Vec<_> = failed.map(|(_, request)| request).collect();
+        *held -= failed.len();
+        failed
+    }
+
+    /// The next held request, if it may go to `target` now.
+    pub(super) fn next(
+        &self,
+        id: ConnectionId,
+        target: Option<NodeRun>,
+        is_due: impl Fn(&T) -> bool,
+    ) -> Next<T> {
+        let Shard { flights, held, .. } = &mut *self.shard(id);
+        let Some(flight) = flights.get_mut(&id) else { return Next::Done };
+        let Some(first) = flight.held.as_mut().and_then(BTreeMap::first_entry) else {
+            flight.held = None;
+            if flight.unanswered == 0 {
+                flights.remove(&id);
+            }
+            self.blocked.fetch_sub(1, Ordering::SeqCst);
+            return Next::Done;
+        };
+        let is_free =
+            if flight.target == target { is_due(first.get()) } else { flight.unanswered == 0 };
+        if target.is_none() || flight.is_rejected || !is_free {
+            return Next::Wait;
+        }
+        let (number, request) = first.remove_entry();
+        *held -= 1;
+        flight.target = target;
+        flight.unanswered += 1;
+        Next::Send(Ticket { wave: flight.wave, number }, request)
+    }
+
+    pub(super) fn is_blocked(&self, id: ConnectionId) -> bool {
+        self.blocked.load(Ordering::SeqCst) > 0
+            && self.shard(id).flights.get(&id).is_some_and(|own| own.held.is_some())
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.shards.iter().map(|shard| shard.lock().flights.len()).sum()
+    }
+
+    fn hold(&self, flight: &mut Flight<T>, number: u64, request: T) -> Hold<T> {
+        let is_first = flight.held.is_none();
+        flight.held.get_or_insert_default().insert(number, request);
+        self.blocked.fetch_add(usize::from(is_first), Ordering::SeqCst);
+        if is_first { Hold::First } else { Hold::Behind }
+    }
+
+    fn shard(&self, id: ConnectionId) -> MutexGuard<'_, Shard<T>> {
+        self.shards[id.hash64() as usize % SHARDS].lock()
+    }
+}
+
+impl<T> Flight<T> {
+    fn admits(&self, target: Option<NodeRun>) -> bool {
+        target.is_some() && self.target == target && self.held.is_none()
+    }
+}

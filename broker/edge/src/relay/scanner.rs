@@ -1,0 +1,85 @@
+//! Follows the owner's bytes far enough to know where each frame begins.
+
+use crate::relay::MOVED;
+
+const END_OF_HEAD: u32 = u32::from_be_bytes(*b"\r\n\r\n");
+
+#[derive(Clone, Copy)]
+pub(super) enum Scanner {
+    /// In the HTTP response, with its last four bytes.
+    Head(u32),
+    /// Before the second byte of a frame. Those of a server have no mask.
+    Length,
+    LongLength {
+        missing: u8,
+        length: u64,
+    },
+    /// The next frame begins after this many bytes.
+    Payload(u64),
+}
+
+impl Default for Scanner {
+    fn default() -> Scanner {
+        Scanner::Head(0)
+    }
+}
+
+impl Scanner {
+    /// Takes the next bytes. Returns the place of [`MOVED`], if that is among them.
+    pub(super) fn find_end(&mut self, bytes: &[u8]) -> Option<usize> {
+        let mut at = 0;
+        while let Some(&byte) = bytes.get(at) {
+            let mut taken = 1;
+            *self = match *self {
+                Scanner::Head(last) => match last << 8 | u32::from(byte) {
+                    END_OF_HEAD => Scanner::Payload(0),
+                    last => Scanner::Head(last),
+                },
+                Scanner::Payload(0) if byte == MOVED => return Some(at),
+                Scanner::Payload(0) => Scanner::Length,
+                Scanner::Payload(left) => {
+                    taken = left.min((bytes.len() - at) as u64);
+                    Scanner::Payload(left - taken)
+                }
+                Scanner::Length => match byte {
+                    126 => Scanner::LongLength { missing: 2, length: 0 },
+                    127 => Scanner::LongLength { missing: 8, length: 0 },
+                    length => Scanner::Payload(length.into()),
+                },
+                Scanner::LongLength { missing, length } => {
+                    match (missing - 1, length << 8 | u64::from(byte)) {
+                        (0, length) => Scanner::Payload(length),
+                        (missing, length) => Scanner::LongLength { missing, length },
+                    }
+                }
+            };
+            at += taken as usize;
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_types::connection::frames::begin_message;
+    use posthorn_types::connection::message::MessageKind;
+
+    use super::*;
+
+    #[test]
+    fn only_the_byte_in_the_place_of_a_frame_counts_however_the_bytes_are_divided() {
+        let mut bytes = b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n".to_vec();
+        for length in [0, 125, 126, 255, 0xffff, 0x1_00ff] {
+            begin_message(&mut bytes, MessageKind::Binary, true, length);
+            bytes.resize(bytes.len() + length, MOVED);
+        }
+        bytes.push(MOVED);
+        for size in [1, 2, 3, 4096, bytes.len()] {
+            let mut scanner = Scanner::default();
+            let mut chunks = bytes.chunks(size).enumerate();
+            let end =
+                chunks.find_map(|(index, chunk)| Some(index * size + scanner.find_end(chunk)?));
+            assert_eq!(end, Some(bytes.len() - 1));
+        }
+    }
+}
