@@ -19,7 +19,6 @@ use posthorn_runtime::telemetry::Refused;
 use posthorn_session::encodings;
 use posthorn_session::histories::owed::notice_after_close;
 use posthorn_types::connection::CloseFrame;
-use posthorn_types::connection::compression::Agreement;
 use posthorn_types::ids::NodeRun;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tracing::info;
@@ -233,17 +232,16 @@ where
     machine.on_resumed(now);
     let guard = ConnectionGuard::resumed(machine, edge.gateway.clone(), handle.clone());
     let relay = client.relay.filter(|run| run.node != handle.owner.node);
-    let agreement = match edge.agree(&client.extensions) {
-        // The context of a compression could not move with the connection.
-        Some(_) if relay.is_some() => Agreement::with(&client.extensions, false),
-        agreement => agreement,
-    };
+    let agreement = edge.agree(&client.extensions);
     let response = switching_protocols(&client.key, Some(&client.subprotocol), agreement);
     // If this fails, the session notices it when it reads, and the client may return again.
     let _ = stream.write_all(response.as_bytes()).await;
     let _ = stream.flush().await;
     edge.gateway.clients.on_recovered(&handle, relay, now);
-    let compression = agreement.map(Compression::new).unwrap_or_default();
+    let mut compression = agreement.map(Compression::new).unwrap_or_default();
+    if relay.is_some() {
+        compression.make_movable();
+    }
     let socket = WebSocket::new(stream, early, edge.hubs.socket.clone(), compression);
     (Task::new(guard, socket), permits)
 }

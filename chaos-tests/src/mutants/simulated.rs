@@ -4,6 +4,27 @@ use crate::mutants::{Mutant, Test};
 
 pub(super) const BUGS: &[Mutant] = &[
     Mutant {
+        name: "swap-without-naming-the-former-owner",
+        file: "broker/core/cluster/src/update_batcher.rs",
+        old: "(connection, Some(former))",
+        new: "(connection, Some(former).filter(|_| false))",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "skip-held-messages-in-a-swap",
+        file: "broker/core/session/src/queues/owner.rs",
+        old: "self.first_held().map_or(self.messages.last(), |first| first - 1)",
+        new: "self.messages.last()",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "overtake-posts-in-a-move",
+        file: "broker/core/src/delivery/posts/flights.rs",
+        old: "target.is_some() && self.target == target && self.held.is_none()",
+        new: "target.is_some()",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
         name: "call-as-a-former-owner",
         file: "broker/core/session/src/copies/replication.rs",
         old: "} else if self.protection.is_unnamed()",

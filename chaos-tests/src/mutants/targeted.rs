@@ -13,7 +13,7 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "leave-events-unanswered-after-a-takeover",
         file: "broker/core/session/src/moving.rs",
-        old: "self.answers(&mut Effects::default()).adopt(now);",
+        old: "self.answers(out).adopt(now);",
         new: "",
         caught_by: Test::File("cluster", "owners::a_former_owner_drops_its_calls"),
     },

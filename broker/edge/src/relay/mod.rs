@@ -12,8 +12,9 @@ use posthorn_auth::scope::Scope;
 use posthorn_engine::gateway::returning::Whereabouts;
 use posthorn_engine::sessions::recovery::Released;
 use posthorn_fabric::PeerStream;
+use posthorn_proto::cluster::v1::SocketState;
 use posthorn_runtime::telemetry::GaugeGuard;
-use posthorn_types::connection::compression::Agreement;
+use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
 
@@ -31,7 +32,7 @@ use crate::transport::websocket::WebSocket;
 /// Ends the owner's frames. Neither a frame nor a text has this byte in that place.
 const MOVED: u8 = 255;
 /// Far more than the stream's window lets a relay send ahead.
-const UNREAD_BYTES_MAX: u32 = 1024 * 1024;
+const STATE_BYTES_MAX: u32 = 1024 * 1024;
 /// A drain spreads the ends of its relays over this time for each of its own connections, like its default window.
 const CUT_INTERVAL: Duration = Duration::from_micros(200);
 /// The buffer of each direction grows between these sizes whenever a read fills it.
@@ -45,12 +46,6 @@ pub(super) struct Relay<S> {
     /// The beginning of the owner's answer.
     pub(super) first: Vec<u8>,
     pub(super) permits: Permits,
-}
-
-/// The state in which the former owner has left the socket.
-struct Left {
-    may_compress: bool,
-    unread: Vec<u8>,
 }
 
 impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Relay<S> {
@@ -74,7 +69,7 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Relay<S> {
         Box::pin(self.attach(edge, left)).await
     }
 
-    async fn copy(&mut self) -> Option<Left> {
+    async fn copy(&mut self) -> Option<SocketState> {
         let (from_client, to_client) = tokio::io::split(&mut self.socket);
         let (from_owner, to_owner) = tokio::io::split(&mut self.owner);
         let moved = Notify::new();
@@ -93,8 +88,9 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Relay<S> {
         }
     }
 
-    async fn attach(self, edge: &Edge, left: Left) -> Option<(Task<WebSocket<S>>, Permits)> {
+    async fn attach(self, edge: &Edge, left: SocketState) -> Option<(Task<WebSocket<S>>, Permits)> {
         let Relay { client, socket, mut permits, .. } = self;
+        let compression = Compression::continued(&client.extensions, left.compression)?;
         let found = edge.gateway.returning.find(client.connection, &Scope::everyone(), true).await;
         let Whereabouts::Here(handle) = found else { return None };
         // The client may have given this socket up, and returned with another.
@@ -107,9 +103,8 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Relay<S> {
         machine.on_resumed(now);
         let guard = ConnectionGuard::resumed(machine, edge.gateway.clone(), handle.clone());
         edge.gateway.clients.on_followed(&handle, now);
-        let agreement = Agreement::with(&client.extensions, false).filter(|_| left.may_compress);
-        let compression = agreement.map(Compression::new).unwrap_or_default();
-        let socket = WebSocket::new(socket, left.unread, edge.hubs.socket.clone(), compression);
+        let socket =
+            WebSocket::new(socket, left.unread.into(), edge.hubs.socket.clone(), compression);
         Some((Task::new(guard, socket), permits))
     }
 }
@@ -140,7 +135,7 @@ async fn copy_down(
     mut client: impl AsyncWrite + Unpin,
     buffer: &mut Vec<u8>,
     moved: &Notify,
-) -> Option<Left> {
+) -> Option<SocketState> {
     let mut scanner = Scanner::default();
     let frames = async {
         loop {
@@ -149,7 +144,7 @@ async fn copy_down(
             client.flush().await.ok()?;
             if let Some(end) = end {
                 moved.notify_one();
-                return Left::read((&buffer[end + 1..]).chain(&mut owner)).await;
+                return read_state((&buffer[end + 1..]).chain(&mut owner)).await;
             }
             owner.read_buf(emptied(buffer)).await.ok().filter(|read| *read > 0)?;
         }
@@ -168,17 +163,9 @@ fn emptied(buffer: &mut Vec<u8>) -> &mut Vec<u8> {
     buffer
 }
 
-impl Left {
-    async fn read(mut owner: impl AsyncRead + Unpin) -> Option<Left> {
-        let may_compress = owner.read_u8().await.ok()? == 1;
-        let count = owner.read_u32().await.ok().filter(|count| *count < UNREAD_BYTES_MAX)?;
-        let mut unread = vec![0; count as usize];
-        owner.read_exact(&mut unread).await.ok()?;
-        Some(Left { may_compress, unread })
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        let count = (self.unread.len() as u32).to_be_bytes();
-        [&[self.may_compress.into()], &count[..], &self.unread].concat()
-    }
+async fn read_state(mut owner: impl AsyncRead + Unpin) -> Option<SocketState> {
+    let count = owner.read_u32().await.ok().filter(|count| *count < STATE_BYTES_MAX)?;
+    let mut state = vec![0; count as usize];
+    owner.read_exact(&mut state).await.ok()?;
+    SocketState::decode(&*state).ok()
 }

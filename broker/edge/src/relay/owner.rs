@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 
 use posthorn_engine::gateway::clients::Swap;
 use posthorn_fabric::PeerStream;
+use posthorn_proto::cluster::v1::SocketState;
+use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::permits::Permits;
-use crate::relay::{Left, MOVED, UNREAD_BYTES_MAX};
+use crate::relay::{MOVED, STATE_BYTES_MAX};
 use crate::suspension;
 use crate::task::Task;
 use crate::transport::websocket::WebSocket;
@@ -92,11 +94,14 @@ async fn begin_when_quiet(task: &mut Relayed, swap: Swap) -> Result<oneshot::Rec
 }
 
 async fn leave(socket: WebSocket<PeerStream>) -> std::io::Result<()> {
-    let mut left = Left { may_compress: socket.may_compress(), unread: Vec::new() };
-    let mut relay = socket.into_stream();
+    let (mut relay, compression) = socket.into_parts();
     relay.write_u8(MOVED).await?;
-    (&mut relay).take(UNREAD_BYTES_MAX.into()).read_to_end(&mut left.unread).await?;
-    relay.write_all(&left.encode()).await
+    let mut unread = Vec::new();
+    (&mut relay).take(STATE_BYTES_MAX.into()).read_to_end(&mut unread).await?;
+    let state =
+        SocketState { unread: unread.into(), compression: compression.state() }.encode_to_vec();
+    relay.write_u32(state.len() as u32).await?;
+    relay.write_all(&state).await
 }
 
 impl End {

@@ -4,9 +4,11 @@
 //! for them.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use flate2::{Compress, Decompress, FlushCompress, FlushDecompress, Status};
+use posthorn_proto::cluster::v1::CompressionState;
 use posthorn_types::connection::compression::{Agreement, WINDOW_BITS_MIN};
 use posthorn_types::connection::frames::FrameFault;
 use posthorn_types::connection::message::{Message, MessageKind};
@@ -17,6 +19,8 @@ const BYTES_MIN: usize = 64;
 const SHARED_WINDOW_BITS: u8 = 12;
 /// The end of each compressed message, which is not sent (RFC 7692 section 7.2.1).
 const TAIL: [u8; 4] = [0, 0, 0xff, 0xff];
+/// A message refers back by at most this much.
+const WINDOW_BYTES: usize = 32 * 1024;
 
 thread_local! {
     static COMPRESS: RefCell<Compress> = RefCell::new(compressor(SHARED_WINDOW_BITS));
@@ -41,6 +45,8 @@ pub(crate) struct Context {
     agreement: Agreement,
     compress: Compress,
     decompress: Decompress,
+    /// The window of `decompress`, if another node may need it.
+    received: Option<VecDeque<u8>>,
 }
 
 impl Compression {
@@ -52,7 +58,43 @@ impl Compression {
         }
         let compress = compressor(agreement.window_bits());
         let decompress = Decompress::new(false);
-        Compression::Connection(Box::new(Context { agreement, compress, decompress }))
+        Compression::Connection(Box::new(Context {
+            agreement,
+            compress,
+            decompress,
+            received: None,
+        }))
+    }
+
+    /// Prepares for [`Compression::state`]. Call this before the first message.
+    pub(crate) fn make_movable(&mut self) {
+        if let Compression::Connection(context) = self {
+            context.received = Some(VecDeque::new());
+        }
+    }
+
+    /// All that another node needs to continue. Its messages need not refer to earlier ones, but those of the client may.
+    pub(crate) fn state(&self) -> Option<CompressionState> {
+        match self {
+            Compression::None => None,
+            Compression::Message | Compression::SmallWindow => Some(CompressionState::default()),
+            Compression::Connection(context) => Some(CompressionState {
+                keeps_context: true,
+                received: context.received.iter().flatten().copied().collect(),
+            }),
+        }
+    }
+
+    /// `offers` are those of the client's handshake. `None` if the state does not fit them.
+    pub(crate) fn continued(offers: &str, state: Option<CompressionState>) -> Option<Compression> {
+        let Some(state) = state else { return Some(Compression::None) };
+        let mut compression = Compression::new(Agreement::with(offers, state.keeps_context)?);
+        if let Compression::Connection(context) = &mut compression
+            && !state.received.is_empty()
+        {
+            context.decompress.set_dictionary(&state.received).ok()?;
+        }
+        Some(compression)
     }
 
     /// Returns the compressed payload, or `None` if the message is to be sent as it is.
@@ -90,6 +132,7 @@ impl Compression {
         let payload = match self {
             Compression::Connection(context) if context.agreement.keeps_received => {
                 decompress(&mut context.decompress, payload, bytes_max)
+                    .inspect(|own| context.on_received(own))
             }
             _ => DECOMPRESS.with_borrow_mut(|shared| {
                 shared.reset(false);
@@ -100,6 +143,15 @@ impl Compression {
             return Err(FrameFault::NotUtf8);
         }
         Ok(Message::new(kind, payload))
+    }
+}
+
+impl Context {
+    fn on_received(&mut self, message: &[u8]) {
+        if let Some(window) = &mut self.received {
+            window.extend(&message[message.len().saturating_sub(WINDOW_BYTES)..]);
+            window.drain(..window.len().saturating_sub(WINDOW_BYTES));
+        }
     }
 }
 
@@ -206,6 +258,22 @@ mod tests {
             if let Ok(message) = compression.decompress(MessageKind::Binary, &payload, Some(1000)) {
                 prop_assert!(message.payload.len() <= 1000);
             }
+        }
+    }
+
+    #[test]
+    fn another_node_continues_with_messages_that_refer_to_earlier_ones() {
+        let [mut node, mut client] = [0; 2].map(|_| Compression::new(agreement(None, true)));
+        node.make_movable();
+        let message = Message::text((0..3000).map(|number| number.to_string()).collect::<String>());
+        for round in 0..10 {
+            if round == 5 {
+                node = Compression::continued("permessage-deflate", node.state()).unwrap();
+            }
+            let sent = client.compress(&message).unwrap();
+            assert_eq!(node.decompress(MessageKind::Text, &sent, None), Ok(message.clone()));
+            let sent = node.compress(&message).unwrap();
+            assert_eq!(client.decompress(MessageKind::Text, &sent, None), Ok(message.clone()));
         }
     }
 

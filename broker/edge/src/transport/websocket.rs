@@ -85,12 +85,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> WebSocket<S> {
         self.is_flushed && self.unread.is_none() && self.reader.is_between_messages()
     }
 
-    pub(crate) fn may_compress(&self) -> bool {
-        !matches!(self.compression, Compression::None)
-    }
-
-    pub(crate) fn into_stream(self) -> S {
-        self.stream
+    pub(crate) fn into_parts(self) -> (S, Compression) {
+        (self.stream, self.compression)
     }
 
     fn read_unread(&mut self) -> Option<Result<Incoming, CloseCause>> {
