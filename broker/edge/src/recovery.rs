@@ -114,7 +114,7 @@ where
     if let Some(balancer) = &edge.balancer {
         (client.taker, client.is_crowded) = (edge.gateway.lease().held(), balancer.is_crowded());
     }
-    client.relay = edge.gateway.lease().held();
+    client.relay = Some(edge.gateway.returning.node());
     let (began, mut is_first) = (Instant::now(), true);
     let waiting = edge.gateway.returning.begin();
     let refusal = loop {
@@ -194,11 +194,15 @@ async fn release(
     if awaits_calls || edge.gateway.cut_off.is_cut_off(handle) {
         return Err(Unreleased::Busy);
     }
+    handle.with(|session, out| {
+        // The client has given up the socket that was to follow a swap.
+        if session.awaits_socket() {
+            session.suspend(Instant::now(), out);
+        }
+    });
     if !handle.is_over()
         && let Some(released) = handle.attachment.recover().await
     {
-        // After a swap, it may have waited for another socket.
-        handle.with(|session, out| session.suspend(Instant::now(), out));
         return Ok(released);
     }
     if handle.has_moved() || !edge.gateway.returning.may_act_for(handle) {
@@ -231,7 +235,7 @@ where
     let now = Instant::now();
     machine.on_resumed(now);
     let guard = ConnectionGuard::resumed(machine, edge.gateway.clone(), handle.clone());
-    let relay = client.relay.filter(|run| run.node != handle.owner.node);
+    let relay = client.relay.filter(|node| *node != handle.owner.node);
     let agreement = edge.agree(&client.extensions);
     let response = switching_protocols(&client.key, Some(&client.subprotocol), agreement);
     // If this fails, the session notices it when it reads, and the client may return again.

@@ -9,7 +9,7 @@ use posthorn_api_gateway::failures::FailureReason;
 use posthorn_auth::scope::Scope;
 use posthorn_engine::gateway::Gateway;
 use posthorn_fabric::PeerStream;
-use posthorn_proto::cluster::v1::{self as wire, ClientHeader};
+use posthorn_proto::cluster::v1::ClientHeader;
 use posthorn_routing::auth::hubs::{self, Signature};
 use posthorn_routing::auth::refusal::Refusal;
 use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
@@ -36,8 +36,8 @@ pub(super) struct Returning {
     pub(super) extensions: String,
     /// The run at which the client has returned, if that wants the connection.
     pub(super) taker: Option<NodeRun>,
-    /// The same if it can take the connection later, while the client keeps its socket.
-    pub(super) relay: Option<NodeRun>,
+    /// Its node, if that can take the connection later, while the client keeps its socket.
+    pub(super) relay: Option<NodeId>,
     /// Whether that run has too many clients.
     pub(super) is_crowded: bool,
 }
@@ -152,9 +152,7 @@ impl Returning {
             taker_node: self.taker.map_or(0, |run| run.node.0),
             taker_incarnation: self.taker.map_or(0, |run| run.incarnation),
             is_crowded: self.is_crowded,
-            relay: self
-                .relay
-                .map(|run| wire::NodeRun { node: run.node.0, incarnation: run.incarnation }),
+            relay: self.relay.map(|node| node.0),
             ..ClientHeader::default()
         };
         let id = self.connection.as_bytes().to_vec().into();
@@ -192,9 +190,7 @@ impl Returning {
             subprotocol,
             extensions,
             taker,
-            relay: header
-                .relay
-                .map(|run| NodeRun { node: NodeId(run.node), incarnation: run.incarnation }),
+            relay: header.relay.map(NodeId),
             is_crowded,
         };
         Some((client, header.take_over))

@@ -13,9 +13,10 @@ use posthorn_types::connection::message::Volume;
 use posthorn_types::connection::{Action, CloseCause};
 
 use crate::guard::ConnectionGuard;
+use crate::relay::FOLLOW_MAX;
 
-/// How long a connection waits for its socket after a swap. Then its client counts as away.
-const FOLLOW_MAX: Duration = Duration::from_secs(5);
+/// How often a connection looks whether the socket that is to follow it still exists.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
 
 enum Event {
     Returned(RecoveryRequest),
@@ -27,9 +28,7 @@ enum Event {
 
 /// `stage_permit` counts the connection towards the limit of its stage.
 pub(super) async fn wait(mut guard: ConnectionGuard, mut stage_permit: Option<CountPermit>) {
-    if guard.handle.read(Session::awaits_socket)
-        && let Ok(request) = tokio::time::timeout(FOLLOW_MAX, next_request(&guard)).await
-    {
+    if let Some(request) = await_socket(&guard).await {
         let Some(kept) = release(guard, &mut stage_permit, request) else { return };
         guard = kept;
     }
@@ -86,12 +85,21 @@ fn release(
     Some(ConnectionGuard::resumed(kept.machine, gateway, handle))
 }
 
-/// Even a close waits meanwhile, because the client must get the messages before it.
-fn next_request(guard: &ConnectionGuard) -> impl Future<Output = RecoveryRequest> {
-    std::future::poll_fn(|cx| {
-        guard.handle.attachment.waker.register(cx);
-        guard.handle.attachment.take_recovery_request().map_or(Poll::Pending, Poll::Ready)
-    })
+/// Waits for the socket after a swap. Even a close waits meanwhile, because the client must get the messages before it.
+async fn await_socket(guard: &ConnectionGuard) -> Option<RecoveryRequest> {
+    let ConnectionGuard { handle, gateway, .. } = guard;
+    let began = Instant::now();
+    while handle.read(Session::awaits_socket) && began.elapsed() < FOLLOW_MAX {
+        let request = std::future::poll_fn(|cx| {
+            handle.attachment.waker.register(cx);
+            handle.attachment.take_recovery_request().map_or(Poll::Pending, Poll::Ready)
+        });
+        let request = tokio::time::timeout(FOLLOW_INTERVAL, request).await.ok();
+        if request.is_some() || !gateway.returning.is_relaying(handle.info.connection) {
+            return request;
+        }
+    }
+    None
 }
 
 /// Ends a connection that cannot move. If it was closed meanwhile, `$disconnect` gets that cause.

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use posthorn_chaos::audiences::group;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hub_client::{HubClient, sequence_ack};
@@ -11,7 +12,10 @@ use posthorn_chaos::hub_key::hub_send;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::reliable::{TOKEN, await_copies, echo, publish, start, start_with};
 use posthorn_chaos::{authorized, eventually, post, within};
-use posthorn_proto::v1::{GetConnectionRequest, PostToConnectionsRequest, WaitFor};
+use posthorn_proto::v1::publish_request::Payload;
+use posthorn_proto::v1::{
+    Audience, GetConnectionRequest, PostToConnectionsRequest, PublishRequest, WaitFor,
+};
 use serde_json::json;
 
 const RELAYED: &str = "posthorn_clients_relayed";
@@ -78,6 +82,34 @@ async fn a_connection_follows_its_client_to_a_node_without_a_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_publish_counts_a_connection_once_while_it_follows_its_client() {
+    let backend = Backend::start(echo).await;
+    let cluster = start_with(&backend, "", TWO_COPIES).await;
+    let mut member = HubClient::connect(&cluster, 0).await;
+    await_copies(&cluster, 1).await;
+    let count = async |index| {
+        let mut groups = cluster.groups(index).await;
+        let audience = Audience { api_id: "dev".into(), stage: "dev".into(), ..group("room") };
+        let request = PublishRequest {
+            audience: Some(audience),
+            payload: Some(Payload::Text("1".into())),
+            ..PublishRequest::default()
+        };
+        for _ in 0..20 {
+            let response = groups.publish(authorized(TOKEN, request.clone())).await.unwrap();
+            assert_eq!(response.into_inner().reached.unwrap().accepted, 1);
+        }
+    };
+    for _ in 0..15 {
+        let standby = nodes_of(&cluster, &member.id).await.1.unwrap();
+        member.client = member.attempt(&cluster, standby).await;
+        join_all([0, 1, 2].map(count)).await;
+        cluster.await_metric(standby, RELAYED, 0.0).await;
+        member.acknowledge(u32::MAX.into()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_copies_share_many_unacknowledged_messages() {
     const SENT: &str = r#"posthorn_fabric_lane_bytes_total{direction="sent"}"#;
     let backend = Backend::start(echo).await;
@@ -120,6 +152,9 @@ async fn exchange(cluster: &Cluster, index: usize, member: &mut HubClient, numbe
     let requests: Vec<_> = numbers.clone().map(request).collect();
     let requests = authorized(TOKEN, tokio_stream::iter(requests));
     let answers = cluster.grpc(index).await.post_to_connections(requests).await.unwrap();
+    // The former owner answers this at once, which must not fail the posts before it.
+    let get = authorized(TOKEN, GetConnectionRequest { connection_id: member.id.clone() });
+    cluster.grpc(index).await.get_connection(get).await.unwrap();
     for _ in numbers.clone() {
         member.send(&json!({ "type": "ping" })).await;
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use posthorn_cluster::liveness::BootTime;
 use posthorn_types::connection::CloseCause;
 use posthorn_types::connection_info::ConnectionInfo;
-use posthorn_types::ids::NodeRun;
+use posthorn_types::ids::{NodeId, NodeRun};
 use posthorn_types::limits::key_budget::KeyKind;
 use posthorn_types::message::filter::Filter;
 use posthorn_types::message::outcome::{DeliverError, SessionDetails};
@@ -255,12 +255,12 @@ impl<R> Session<R> {
     }
 
     /// The other node that has the client's socket, and would take the connection.
-    pub fn relay(&self) -> Option<NodeRun> {
+    pub fn relay(&self) -> Option<NodeId> {
         self.queues.owner()?.relay
     }
 
     /// It holds until the client loses this socket.
-    pub fn set_relay(&mut self, relay: Option<NodeRun>) {
+    pub fn set_relay(&mut self, relay: Option<NodeId>) {
         self.queues.role.owner().into_iter().for_each(|owner| owner.relay = relay);
     }
 

@@ -5,20 +5,23 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::NodeRun;
+use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::tags::Tags;
 
 use crate::Session;
-use crate::copies::protection::Protection;
 use crate::copies::replication::Replicated;
 use crate::effects::Effects;
 use crate::profile::CopiedProfile;
 use crate::queues::Role;
 use crate::record::{CopyRecord, Record, SwapRecord};
 use crate::requests::unanswered::Unanswered;
+
+/// A publish reaches both nodes within about this time.
+const SKEW_MAX: Duration = Duration::from_secs(2);
 
 /// The facts that must not change between the empty copy and the swap. They decide which messages that copy collects.
 #[derive(PartialEq)]
@@ -40,10 +43,9 @@ impl Terms {
     /// `None` unless the node that has the socket could take over.
     pub fn of<R>(session: &Session<R>) -> Option<Terms> {
         let owner = session.queues.owner().filter(|_| !session.is_over())?;
-        let is_ready = |own: &Protection<_>| own.is_protected() && own.standby() == owner.relay;
-        let replication = owner.replication.as_ref().filter(|own| is_ready(&own.protection))?;
+        let replication = owner.replication.as_ref().filter(|own| own.protection.is_protected())?;
         Some(Terms {
-            to: owner.relay?,
+            to: session.standby().filter(|run| Some(run.node) == owner.relay)?,
             profiles: replication.profiles,
             groups: session.profile.groups().clone(),
             tags: session.profile.tags().clone(),
@@ -54,10 +56,29 @@ impl Terms {
     pub fn record<R>(&self, session: &Session<R>, keeps_copy: bool) -> Option<SwapRecord> {
         let written = session.queues.owner()?.written(&session.queues.outbox)?;
         let is_quiet = session.calls.in_flight() == 0
+            // Its Pong would be taken for that of a later Ping.
+            && session.unanswered_ping().is_none()
             && session.queues.close_request.is_none()
             && session.profile.unanswered().is_none_or(Unanswered::is_empty);
         (is_quiet && Terms::of(session)? == *self).then_some(SwapRecord { written, keeps_copy })
     }
+}
+
+/// Whether a publish may find both nodes as the owner, or both as the standby. Then each counts the connection by its ID.
+pub fn is_near<R>(now: Instant, session: &Session<R>) -> bool {
+    match &session.queues.role {
+        Role::Simple => false,
+        // For longer than its standby does.
+        Role::Owner(owner) => {
+            owner.relay.is_some() || owner.swapped_at.is_some_and(|at| now < at + 5 * SKEW_MAX)
+        }
+        Role::Standby(standby) => standby.swapped_at.is_some_and(|at| now < at + SKEW_MAX),
+    }
+}
+
+/// Whether an owner has this message already, such as from the former one.
+pub fn has_brought<R>(now: Instant, session: &Session<R>, id: PublicationId) -> bool {
+    session.queues.owner().is_some_and(|owner| owner.received.has_received(now, id))
 }
 
 /// The record for the empty copy.
@@ -102,6 +123,7 @@ impl Contents {
             session.on_record(now, owner, number, record)?;
         }
         let standby = session.queues.role.standby()?;
+        standby.swapped_at = Some(now);
         standby.log_position = empty.log_position;
         standby.messages.continue_from(now, self.last_record, empty.messages);
         Some(())

@@ -61,6 +61,8 @@ pub(crate) struct Process {
     pub(crate) disk: DiskId,
     /// Identifies the process, so that a late answer does not reach its successor.
     pub(crate) life: u64,
+    /// False stands for disks that hang at most voters.
+    pub(crate) proposes: bool,
     pub(crate) run_lifecycle: RunLifecycle,
     /// The process's run, paused or not, and when its lease ends.
     standing: Option<(NodeRun, BootTime)>,
@@ -184,6 +186,7 @@ impl Process {
             node,
             disk,
             life,
+            proposes: true,
             run_lifecycle: RunLifecycle::new(node, on_disk, TIMING),
             standing: None,
             held: Arc::default(),
@@ -489,6 +492,9 @@ impl Process {
 
     /// Proposes the next update, or repeats the one in flight if its answer is late.
     fn propose(&mut self, run: NodeRun, boot: BootTime, out: &mut Vec<Effect>) {
+        if !self.proposes {
+            return;
+        }
         let is_overdue = self.proposed_at.is_some_and(|at| at + PROPOSAL_INTERVAL <= boot);
         let batcher = &mut self.state.lock().batcher;
         let update = match batcher.in_flight() {

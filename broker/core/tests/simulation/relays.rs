@@ -43,6 +43,20 @@ impl Relay {
 }
 
 #[test]
+fn a_swap_waits_while_the_disks_make_no_commit() {
+    let (mut world, id, _) = before_swap();
+    for _ in 0..100 {
+        world
+            .machines
+            .iter_mut()
+            .flat_map(|own| &mut own.process)
+            .for_each(|own| own.proposes = false);
+        world.step_with_messages(id);
+        assert!(!world.relays[&id].is_swapping());
+    }
+}
+
+#[test]
 fn a_swap_fails_no_post_and_survives_a_crash_of_either_node_at_each_step() {
     let (mut world, id, nodes) = before_swap();
     let steps = (1..500).find(|_| !world.step_with_messages(id)).expect("the swap ends");
@@ -93,9 +107,9 @@ impl World {
         let Some(owner) = self.clients[&id].at.filter(|(owner, _)| *owner != index) else { return };
         let Some(process) = &self.machines[index].process else { return };
         let socket = (index, process.life);
-        let run = process.run();
+        let node = process.node;
         let Some(handle) = self.task(owner, id).map(|task| task.handle.clone()) else { return };
-        handle.with(|session, _| session.set_relay(run));
+        handle.with(|session, _| session.set_relay(Some(node)));
         let since = self.start + self.now;
         self.relays
             .insert(id, Relay { handle, owner, socket, since, step: Step::Pausing(self.now) });

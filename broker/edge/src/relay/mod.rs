@@ -14,6 +14,7 @@ use posthorn_engine::sessions::recovery::Released;
 use posthorn_fabric::PeerStream;
 use posthorn_proto::cluster::v1::SocketState;
 use posthorn_runtime::telemetry::GaugeGuard;
+use posthorn_session::Session;
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
@@ -33,6 +34,8 @@ use crate::transport::websocket::WebSocket;
 const MOVED: u8 = 255;
 /// Far more than the stream's window lets a relay send ahead.
 const STATE_BYTES_MAX: u32 = 1024 * 1024;
+/// For a slow client to take the former owner's last messages. Otherwise it loses its socket, and returns.
+pub(super) const FOLLOW_MAX: Duration = Duration::from_secs(60);
 /// A drain spreads the ends of its relays over this time for each of its own connections, like its default window.
 const CUT_INTERVAL: Duration = Duration::from_micros(200);
 /// The buffer of each direction grows between these sizes whenever a read fills it.
@@ -56,6 +59,7 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Relay<S> {
     ) -> Option<(Task<WebSocket<S>>, Permits)> {
         let gateway = &edge.gateway;
         let _relayed = GaugeGuard::new(&gateway.metrics().edge.relayed);
+        let _relaying = gateway.returning.begin_relay(self.client.connection);
         let drained = async {
             gateway.draining().closing().await;
             let turn = getrandom::u32().unwrap_or_default() % (gateway.connections() as u32 + 1);
@@ -94,7 +98,7 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Relay<S> {
         let found = edge.gateway.returning.find(client.connection, &Scope::everyone(), true).await;
         let Whereabouts::Here(handle) = found else { return None };
         // The client may have given this socket up, and returned with another.
-        if !handle.read(|own| own.awaits_socket() || own.is_suspended() && !own.is_over()) {
+        if !handle.read(Session::awaits_socket) {
             return None;
         }
         let Released { mut machine, stage_permit } = handle.attachment.recover().await?;

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::permits::Permits;
-use crate::relay::{MOVED, STATE_BYTES_MAX};
+use crate::relay::{FOLLOW_MAX, MOVED, STATE_BYTES_MAX};
 use crate::suspension;
 use crate::task::Task;
 use crate::transport::websocket::WebSocket;
@@ -23,8 +23,6 @@ const QUIET_WAIT_MAX: Duration = Duration::from_millis(500);
 /// The pause before the next attempt doubles between these.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(16);
-/// For the relay to pass the last messages to a slow client. Otherwise the client loses its socket, and returns.
-const LEAVING_MAX: Duration = Duration::from_secs(60);
 
 type Relayed = Task<WebSocket<PeerStream>>;
 
@@ -38,7 +36,7 @@ pub(crate) async fn serve(mut task: Relayed, permits: Permits) {
     match until_end(&mut task).await {
         End::Moved => {
             drop(permits);
-            let _ = timeout(LEAVING_MAX, leave(task.into_socket())).await;
+            let _ = timeout(FOLLOW_MAX, leave(task.into_socket())).await;
         }
         End::Suspended => {
             let waiting = suspension::wait(task.into_guard(), permits.stage);
@@ -84,6 +82,8 @@ async fn begin_when_quiet(task: &mut Relayed, swap: Swap) -> Result<oneshot::Rec
             return Poll::Ready(Err(End::of(may_return)));
         }
         let is_quiet = task.open_socket().is_some_and(WebSocket::is_between_messages)
+            // A move would end the operator's view.
+            && !task.guard().handle.attachment.tails.is_on()
             && task.guard().gateway.clients.is_movable(&task.guard().handle);
         let Some(swap) = waiting.take_if(|_| is_quiet) else { return Poll::Pending };
         let (sender, has_moved) = oneshot::channel();

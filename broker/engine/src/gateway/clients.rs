@@ -12,7 +12,7 @@ use posthorn_runtime::telemetry::{HandshakeOutcome, Metrics};
 use posthorn_session::Session;
 use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::Message;
-use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::ids::{ConnectionId, NodeId};
 use tokio::sync::{Mutex, mpsc};
 use tracing::info;
 
@@ -66,7 +66,7 @@ impl Clients {
     pub fn on_recovered(
         &self,
         handle: &Arc<ConnectionHandle>,
-        relay: Option<NodeRun>,
+        relay: Option<NodeId>,
         now: Instant,
     ) {
         handle.attachment.tails.show(|_| TailEventKind::Recovered);

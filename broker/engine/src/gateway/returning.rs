@@ -3,6 +3,7 @@
 //! If the client returns to another node than the owner, that node relays its bytes until the connection has followed. If the owner
 //! does not answer, its standby takes the connection over.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use posthorn_fabric::Fabric;
 use posthorn_fabric::PeerStream;
 use posthorn_session::encodings::web_pubsub::reconnection_token;
 use posthorn_types::connection_info::Endpoint;
-use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
 use tokio::sync::{Mutex, mpsc};
 
 use crate::delivery::driver::Driver;
@@ -48,7 +49,12 @@ pub struct ReturningClients {
     delivery: Arc<Delivery>,
     /// Clients that other nodes relay to this one.
     relayed: Mutex<mpsc::Receiver<PeerStream>>,
+    /// The number of sockets that this node relays for each connection.
+    relays: parking_lot::Mutex<BTreeMap<ConnectionId, usize>>,
 }
+
+/// Counts a socket that this node relays, until it is dropped.
+pub struct Relaying<'c>(&'c ReturningClients, ConnectionId);
 
 impl ReturningClients {
     pub(super) fn new(
@@ -62,6 +68,7 @@ impl ReturningClients {
             stages: services.stages.clone(),
             delivery: delivery.clone(),
             relayed: Mutex::new(relayed),
+            relays: parking_lot::Mutex::default(),
         }
     }
 
@@ -147,6 +154,19 @@ impl ReturningClients {
         self.consensus.lease().held() == Some(handle.owner)
     }
 
+    pub fn node(&self) -> NodeId {
+        self.consensus.node()
+    }
+
+    pub fn begin_relay(&self, id: ConnectionId) -> Relaying<'_> {
+        *self.relays.lock().entry(id).or_default() += 1;
+        Relaying(self, id)
+    }
+
+    pub fn is_relaying(&self, id: ConnectionId) -> bool {
+        self.relays.lock().contains_key(&id)
+    }
+
     /// Whether a run is that of this node.
     pub fn is_own(&self, run: NodeRun) -> bool {
         self.consensus.known_run() == Some(run)
@@ -171,5 +191,13 @@ impl ReturningClients {
     /// Takes the next client that another node relays. Only one task may call this.
     pub async fn relayed(&self) -> Option<PeerStream> {
         self.relayed.lock().await.recv().await
+    }
+}
+
+impl Drop for Relaying<'_> {
+    fn drop(&mut self) {
+        let mut relays = self.0.relays.lock();
+        let left = relays.remove(&self.1).filter(|count| *count > 1);
+        relays.extend(left.map(|count| (self.1, count - 1)));
     }
 }

@@ -26,6 +26,8 @@ pub(crate) struct Standby {
     is_handed_over: bool,
     /// Set if this node has the client's socket, and was asked to take over.
     pub(crate) swap: Option<Box<SwapRecord>>,
+    /// When this node has given the connection away in a swap.
+    pub(crate) swapped_at: Option<Instant>,
     /// From now on, the owner can accept nothing for the connection.
     pub(crate) is_taking_over: bool,
 }
@@ -49,6 +51,7 @@ impl Standby {
             promised_until: now,
             is_handed_over: false,
             swap: None,
+            swapped_at: None,
             is_taking_over: false,
         }
     }

@@ -10,7 +10,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::outbox::{Outbox, Position, Progress};
-use posthorn_types::ids::NodeRun;
+use posthorn_types::ids::NodeId;
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::publication::Received;
 
@@ -48,9 +48,10 @@ pub(crate) struct Owner<R> {
     /// The place of the connection among those that this node has taken over. 0 if it began here.
     pub(crate) takeover: u64,
     /// The other node that has the client's socket.
-    pub(crate) relay: Option<NodeRun>,
+    pub(crate) relay: Option<NodeId>,
     /// The client has kept its socket in a swap, but no task writes to it yet.
     pub(crate) awaits_socket: bool,
+    pub(crate) swapped_at: Option<Instant>,
 }
 
 impl<R> Default for Owner<R> {
@@ -65,6 +66,7 @@ impl<R> Default for Owner<R> {
             takeover: 0,
             relay: None,
             awaits_socket: false,
+            swapped_at: None,
         }
     }
 }
@@ -103,6 +105,7 @@ impl<R> Owner<R> {
         if let Some(swap) = standby.swap {
             owner.resume(now, swap.written, outbox);
             owner.awaits_socket = true;
+            owner.swapped_at = Some(now);
         }
         owner
     }

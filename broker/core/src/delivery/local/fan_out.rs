@@ -9,11 +9,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use posthorn_session::Session;
 use posthorn_session::effects::Effects;
 use posthorn_session::messages::budget::Backlog;
 use posthorn_session::messages::outgoing::Outgoing;
+use posthorn_session::{Session, swap};
 use posthorn_types::connection::outbox::Progress;
+use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::notice::Notice;
 use posthorn_types::message::outcome::{Answered, DeliverError, Outcome, Reached};
@@ -201,7 +202,13 @@ impl<H: Host> Slice<'_, H> {
         }
         self.sum.count_backlog(session);
         if let Some(owner) = session.copied_from() {
-            self.sum.reached.count_copies(owner, 1);
+            let name = self
+                .name(member, session)
+                .filter(|_| self.outgoing.post.progress == Progress::Accepted);
+            self.sum.reached.count_copies(owner, name.is_none().into());
+            if name.is_some() {
+                count(&mut self.sum.reached, name, Ok(()));
+            }
             if self.for_copies == ForCopies::Logged {
                 return;
             }
@@ -217,6 +224,13 @@ impl<H: Host> Slice<'_, H> {
     pub(crate) fn finish(self) -> Vec<Arc<Handle<H>>> {
         self.fan_out.sum.lock().add(self.sum);
         self.lagging
+    }
+
+    /// Set if another node may count the member, too. A large topic would have too many of these.
+    fn name(&self, handle: &Handle<H>, session: &Session<Responder>) -> Option<ConnectionId> {
+        let is_named =
+            self.for_copies == ForCopies::Queued && swap::is_near(self.fan_out.arrived_at, session);
+        is_named.then_some(handle.info.connection)
     }
 
     fn queue(
@@ -235,17 +249,26 @@ impl<H: Host> Slice<'_, H> {
         if has_it && session.is_copy() {
             return;
         }
+        let name = self.name(handle, session);
         if progress == Progress::Accepted || session.is_over() {
             let outcome =
                 if has_it { Ok(()) } else { handle.queue(session, out, now, outgoing, None) };
             self.sum.reached.closed +=
                 u64::from(outcome == Err(DeliverError::TooSlow) && session.is_over());
             self.sum.refused += u64::from(is_refusal(outcome, session));
-            return self.sum.reached.count(outcome);
+            return count(&mut self.sum.reached, name, outcome);
         }
         let tally = self.fan_out.tally.split();
-        let sender = Box::new(|answer: Answered| tally.add(|(sum, _)| sum.count(answer.map(drop))));
-        match has_it {
+        let is_near_swap = swap::is_near(now, session);
+        let sender = Box::new(move |answer: Answered| {
+            tally.add(|(sum, _)| match answer {
+                // The client gets the message at the other node, which may not have waited for that.
+                Err(DeliverError::MOVED) if is_near_swap => sum.nodes_unknown = 1,
+                answer => count(sum, name, answer.map(drop)),
+            })
+        });
+        let is_brought = |id| is_near_swap && swap::has_brought(now, session, id);
+        match has_it || outgoing.publication.is_some_and(is_brought) {
             true => session.wait(session.last_queued(), progress, sender, out),
             // The sender gets the outcome.
             false => {
@@ -268,7 +291,10 @@ impl<H: Host> Slice<'_, H> {
             return false;
         };
         let is_left_out = self.request.except.contains(&handle.info.connection);
-        self.sum.reached.accepted += u64::from(!is_left_out);
+        if !is_left_out {
+            let name = self.name(handle, session);
+            count(&mut self.sum.reached, name, Ok(()));
+        }
         let published = (&self.request.topic.audience, mark.position);
         let notice = is_left_out.then_some(Notice::Skipped { position: mark.position });
         let notice = notice.and_then(|notice| session.profile.extended_notice(notice, published.0));
@@ -288,6 +314,13 @@ fn delay_for_absent<H: Host>(local: &Local<H>, bytes: u64) -> Duration {
     };
     let weight = (8.0 * bytes as f64 / bytes_max as f64).min(1.0);
     local.recovery_timeout.mul_f64(weight * local.budget.fullness(bytes).powi(3))
+}
+
+/// A member with a name counts once, however many nodes report it.
+fn count(reached: &mut Reached, name: Option<ConnectionId>, outcome: Outcome) {
+    if outcome.is_err() || name.is_none_or(|id| reached.movable.reached.insert(id.hash64())) {
+        reached.count(outcome);
+    }
 }
 
 fn is_refusal(outcome: Outcome, session: &Session<Responder>) -> bool {

@@ -56,6 +56,13 @@ pub(super) enum Hold<T> {
     Not(T),
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Answer {
+    Moved,
+    NoEffect,
+    PossibleEffect,
+}
+
 pub(super) enum Next<T> {
     Send(Ticket, T),
     Wait,
@@ -99,12 +106,12 @@ impl<T> Flights<T> {
         Err(self.hold(flight, *counter, request))
     }
 
-    /// Holds a request again if it `is_rejected` because of a move, unless that could change the order.
+    /// Holds a request again if its connection has moved, unless that could change the order.
     pub(super) fn on_answer(
         &self,
         id: ConnectionId,
         ticket: Ticket,
-        is_rejected: bool,
+        answer: Answer,
         request: T,
     ) -> Hold<T> {
         let Shard { flights, held, .. } = &mut *self.shard(id);
@@ -112,12 +119,14 @@ impl<T> Flights<T> {
             return Hold::Not(request);
         };
         flight.unanswered -= 1;
-        if is_rejected {
+        if answer == Answer::Moved {
             flight.is_rejected = true;
             *held += 1;
             return self.hold(flight, ticket.number, request);
         }
-        flight.last_effect = flight.last_effect.max(ticket.number);
+        if answer == Answer::PossibleEffect {
+            flight.last_effect = flight.last_effect.max(ticket.number);
+        }
         if flight.unanswered == 0 && flight.held.is_none() {
             flights.remove(&id);
         }

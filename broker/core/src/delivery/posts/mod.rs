@@ -31,7 +31,7 @@ use crate::delivery::local::handle::Handle;
 use crate::delivery::local::registry::Registry;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{Lost, PeerReply, PeerRequest, ReplyHandler};
-use crate::delivery::posts::flights::{Flights, Hold, Next, Ticket};
+use crate::delivery::posts::flights::{Answer, Flights, Hold, Next, Ticket};
 use crate::delivery::standby::copies::Copies;
 
 /// Maximum number of requests waiting in one queue. Further ones are rejected as busy.
@@ -297,9 +297,17 @@ impl<H: Host> Posts<H> {
 
     fn on_answer(self: &Arc<Self>, ticket: Ticket, mut pending: Pending, answered: Answered) {
         let id = pending.request.connection;
-        let is_rejected = matches!(answered, Err(DeliverError::MOVED));
-        pending.rejections += u32::from(is_rejected);
-        let hold = self.flights.on_answer(id, ticket, is_rejected, pending);
+        let command = &pending.request.command;
+        let answer = match answered {
+            Err(DeliverError::MOVED) => Answer::Moved,
+            // Only messages have an order, and the former owner answers some other requests at once.
+            Ok(_) | Err(DeliverError::Unknown) if command.post().is_some() => {
+                Answer::PossibleEffect
+            }
+            Ok(_) | Err(_) => Answer::NoEffect,
+        };
+        pending.rejections += u32::from(answer == Answer::Moved);
+        let hold = self.flights.on_answer(id, ticket, answer, pending);
         self.on_hold(id, hold, answered);
     }
 

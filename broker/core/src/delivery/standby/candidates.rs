@@ -54,7 +54,7 @@ impl<H: Host> Candidates<H> {
         let mut candidates = self.host.directory(|all| placement::standbys(all, id, handle.owner));
         candidates.retain(|run| !self.host.is_behind(run.node));
         let relay = handle.read(Session::relay);
-        candidates.sort_by_cached_key(|run| (self.fitness(*run), relay != Some(*run)));
+        candidates.sort_by_cached_key(|run| (self.fitness(*run), relay != Some(run.node)));
         candidates
     }
 

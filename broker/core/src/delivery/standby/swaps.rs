@@ -11,11 +11,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_cluster::directory::VERSION_6;
+use posthorn_cluster::update_batcher::{Change, ChangeNumber};
 use posthorn_session::Session;
 use posthorn_session::swap::{self, Contents, Terms};
-use posthorn_types::ids::NodeRun;
+use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::sync::Mutex;
 
-use crate::delivery::host::{BoxThen, Host, Responder};
+use crate::delivery::host::{BoxThen, Host, Responder, Then};
 use crate::delivery::local::Local;
 use crate::delivery::local::backlog::Unfinished;
 use crate::delivery::local::handle::Handle;
@@ -31,6 +33,7 @@ use crate::delivery::tally::Tally;
 const REFUSED_PAUSE: Duration = Duration::from_secs(30);
 /// The time until an eviction, as a multiple of [`Settings::standby_timeout`].
 const EVICTION_TIMEOUTS: u32 = 5;
+const PROOF_AGE_MAX: Duration = Duration::from_millis(50);
 
 pub struct Swaps<H: Host> {
     host: Arc<H>,
@@ -42,6 +45,14 @@ pub struct Swaps<H: Host> {
     /// Step 1, and steps 3 and 4.
     copying: Arc<Jobs<H>>,
     swapping: Arc<Jobs<H>>,
+    proof: Mutex<Option<Proof>>,
+}
+
+/// A change without an effect. Its commit shows many swaps that the disks work.
+struct Proof {
+    run: NodeRun,
+    at: Instant,
+    change: Option<ChangeNumber>,
 }
 
 /// A swap that is ready, or the time after which to try again.
@@ -72,6 +83,7 @@ impl<H: Host> Swaps<H> {
             settling: settings.standby_timeout * EVICTION_TIMEOUTS,
             copying: Jobs::new(&standbys.host, &local.repairing, local.window()),
             swapping: local.parallel_jobs(&local.copying),
+            proof: Mutex::default(),
         })
     }
 
@@ -94,12 +106,12 @@ impl<H: Host> Swaps<H> {
         }
         self.copying.set_limit(self.local.window().max(self.local.registry.len() / MOVING_SHARE));
         // A new copy needs an answer from every run, so ask them before the standby is given up.
-        let api = handle.info.endpoint.api_id.clone();
+        let connection = handle.clone();
         let on_flushed = move |have_answered| match have_answered {
             true => this.copying.clone().push(move |job| this.copy_there(handle, job, then)),
             false => then(Err(REVIEW_INTERVAL)),
         };
-        self.standbys.flushes.flush(api, Box::new(on_flushed));
+        self.flush_and_commit(&connection, on_flushed);
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -109,13 +121,37 @@ impl<H: Host> Swaps<H> {
     /// The run that has the client's socket, unless it or the cluster is in trouble.
     fn target(&self, handle: &Handle<H>) -> Option<NodeRun> {
         let Standbys { peers, candidates, .. } = &*self.standbys;
-        let to = handle.read(Session::relay)?;
+        let node = handle.read(Session::relay)?;
         let others = peers.other_runs();
+        let to = *others.iter().find(|run| run.node == node)?;
         let is_calm = self.host.lease_status().held() == Some(handle.owner)
             && self.host.directory(|all| all.version() >= VERSION_6)
             && candidates.can_be_named()
             && !others.iter().any(|run| peers.is_silent(*run));
-        (is_calm && others.contains(&to) && candidates.fitness(to) <= Fitness::Near).then_some(to)
+        (is_calm && candidates.fitness(to) <= Fitness::Near).then_some(to)
+    }
+
+    /// The next step holds the client's messages until a commit. So it waits here while the disks make none.
+    fn flush_and_commit(self: &Arc<Self>, handle: &Handle<H>, then: impl Then<bool>) {
+        let this = self.clone();
+        let run = handle.owner;
+        let on_flushed = move |is_flushed: bool| {
+            let now = this.host.now();
+            let mut last = this.proof.lock();
+            last.take_if(|proof| proof.run != run || proof.at + PROOF_AGE_MAX <= now);
+            let nothing = Change::Closed(ConnectionId::from_random([0; ConnectionId::BYTES]));
+            let change = last
+                .get_or_insert_with(|| Proof {
+                    run,
+                    at: now,
+                    change: this.host.change(run, nothing),
+                })
+                .change;
+            drop(last);
+            this.host
+                .when_committed(run, change, move |is_committed| then(is_flushed && is_committed));
+        };
+        self.standbys.flushes.flush(handle.info.endpoint.api_id.clone(), Box::new(on_flushed));
     }
 
     fn copy_there(
@@ -153,7 +189,7 @@ impl<H: Host> Swaps<H> {
         if copy.is_none() && record.is_some() {
             return then(Err(REVIEW_INTERVAL));
         }
-        let api = handle.info.endpoint.api_id.clone();
+        let connection = handle.clone();
         let swapping = self.swapping.clone();
         let mut swap = Swap { swaps: self.clone(), handle, terms, copy, job: None };
         let on_flushed = move |is_flushed| match is_flushed {
@@ -163,7 +199,7 @@ impl<H: Host> Swaps<H> {
             }),
             false => then(Err(REVIEW_INTERVAL)),
         };
-        self.standbys.flushes.flush(api, Box::new(on_flushed));
+        self.flush_and_commit(&connection, on_flushed);
     }
 }
 
