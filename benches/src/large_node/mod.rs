@@ -123,8 +123,7 @@ async fn broadcast(bench: &mut Bench<'_>) -> io::Result<()> {
     let (began, before) = (Instant::now(), bench.processor_times());
     bench.publishers.start(&bench.cluster).await;
     if let Some(goal) = bench.options.unacknowledged {
-        let begun = || bench.publishers.accepted() + bench.publishers.running() as u64;
-        bench.wait("broadcasting", || Ok(Progress::of(begun(), goal))).await?;
+        bench.wait("broadcasting", || Ok(Progress::of(bench.publishers.accepted(), goal))).await?;
     } else {
         bench.spend("broadcasting", Duration::from_secs(bench.options.broadcast_s)).await?;
     }
@@ -174,6 +173,9 @@ async fn end(bench: &mut Bench<'_>) -> io::Result<()> {
         Ending::Kill | Ending::None => "the node is killed",
     };
     kill(bench).await?;
+    if bench.options.unacknowledged.is_some() {
+        bench.publishers.start(&bench.cluster).await;
+    }
     bench.results.add(what, seconds(began.elapsed()), "until its process has ended");
 
     let clients = u64::from(bench.options.clients);
@@ -192,6 +194,7 @@ async fn end(bench: &mut Bench<'_>) -> io::Result<()> {
     await_swaps(bench).await?;
     bench.results.add("  until none is relayed", seconds(began.elapsed()), "");
     await_protection(bench).await?;
+    await_broadcasts(bench).await?;
     bench.finish_broadcasts().await?;
     bench.results.add_outcomes(&bench.publishers.take_outcomes());
     bench.results.add_latencies(schedule.finish().await?);

@@ -35,7 +35,7 @@ pub struct LargeNode {
     /// How long they broadcast. With 0, each sends one message.
     #[arg(long, default_value_t = 10, default_value_if("smoke", "true", "1"))]
     pub broadcast_s: u64,
-    /// Makes this many broadcasts instead. The clients acknowledge none of them before they return.
+    /// Makes at least this many broadcasts instead. The clients acknowledge none of them before they return.
     #[arg(long, requires = "reliable")]
     pub unacknowledged: Option<u64>,
     /// Deploys the clients' API this many times with 300 routes, before the broadcasts. With 0, it is in a file.
