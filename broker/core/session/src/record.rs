@@ -55,6 +55,8 @@ pub enum Record {
 pub struct SwapRecord {
     /// The socket has got all messages up to this number.
     pub written: u64,
+    /// The outbox continues after this position, because Pongs for earlier ones may still come.
+    pub position: u64,
     /// The former owner has a copy, and is the standby from now on. Its records follow this one's number.
     pub keeps_copy: bool,
 }

@@ -55,12 +55,15 @@ impl Terms {
     /// The record to send, if the terms still hold and nothing is in progress for the client.
     pub fn record<R>(&self, session: &Session<R>, keeps_copy: bool) -> Option<SwapRecord> {
         let written = session.queues.owner()?.written(&session.queues.outbox)?;
+        let position = session.queues.outbox.last();
         let is_quiet = session.calls.in_flight() == 0
-            // Its Pong would be taken for that of a later Ping.
-            && session.unanswered_ping().is_none()
             && session.queues.close_request.is_none()
             && session.profile.unanswered().is_none_or(Unanswered::is_empty);
-        (is_quiet && Terms::of(session)? == *self).then_some(SwapRecord { written, keeps_copy })
+        (is_quiet && Terms::of(session)? == *self).then_some(SwapRecord {
+            written,
+            position,
+            keeps_copy,
+        })
     }
 }
 

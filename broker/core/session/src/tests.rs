@@ -170,6 +170,16 @@ fn a_permit_needs_the_standbys_answer_and_ends_with_a_handover() {
 }
 
 #[test]
+fn a_pong_from_before_a_swap_answers_no_later_message() {
+    let mut outbox = posthorn_types::connection::outbox::Outbox::after(7);
+    let position = outbox.push_always(Message::text(""), None);
+    assert_eq!(outbox.wait(position, Progress::Answered, "post"), None);
+    outbox.take(Instant::now());
+    assert_eq!(outbox.poll_ping(), Some(8));
+    assert_eq!([1, 7, 8].map(|old| outbox.on_pong(old)), [None, None, Some(vec!["post"])]);
+}
+
+#[test]
 fn answers_wait_for_their_client_until_they_are_written() {
     let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
     let requests = ["queued", "kept", "large"].map(|name| ClientRequest::Named(name.into()));

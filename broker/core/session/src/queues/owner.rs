@@ -103,6 +103,7 @@ impl<R> Owner<R> {
         let mut owner =
             Owner { messages, received, replication, suspended_at: Some(now), ..Owner::default() };
         if let Some(swap) = standby.swap {
+            *outbox = Outbox::after(swap.position);
             owner.resume(now, swap.written, outbox);
             owner.awaits_socket = true;
             owner.swapped_at = Some(now);

@@ -109,6 +109,11 @@ impl<T> Default for Outbox<T> {
 }
 
 impl<T> Outbox<T> {
+    /// Continues the positions of another outbox at the same socket.
+    pub fn after(last: Position) -> Outbox<T> {
+        Outbox { accepted: last, written: last, answered: last, ..Outbox::default() }
+    }
+
     /// Whether a message of this size would be accepted.
     pub fn has_room(&self, limits: OutboxLimits, payload_bytes: usize) -> bool {
         // A message larger than the whole budget is accepted if nothing else is waiting: the

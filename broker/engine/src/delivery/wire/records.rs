@@ -102,6 +102,7 @@ fn encode_record(now: Instant, own: &Numbered, last_payload: &mut Bytes) -> wire
         Record::HandOver => WireRecord::HandOver(wire::Empty {}),
         Record::Swap(swap) => WireRecord::Swap(wire::SwapRecord {
             written: swap.written,
+            position: swap.position,
             keeps_copy: swap.keeps_copy,
         }),
         Record::End => WireRecord::End(wire::Empty {}),
@@ -135,8 +136,8 @@ fn decode_record(
         WireRecord::Succeeded(ack_id) => Record::Succeeded(ack_id),
         WireRecord::State(state) => Record::State(state),
         WireRecord::HandOver(wire::Empty {}) => Record::HandOver,
-        WireRecord::Swap(wire::SwapRecord { written, keeps_copy }) => {
-            Record::Swap(SwapRecord { written, keeps_copy })
+        WireRecord::Swap(wire::SwapRecord { written, position, keeps_copy }) => {
+            Record::Swap(SwapRecord { written, position, keeps_copy })
         }
         WireRecord::End(wire::Empty {}) => Record::End,
         WireRecord::Packed(_) => return None,
