@@ -170,8 +170,8 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "gone-although-a-standby-continues",
         file: "broker/core/src/delivery/posts/mod.rs",
-        old: "Lost::NotSent if !posts.peers.is_current(*owner) => posts.absent(*connection),",
-        new: "Lost::NotSent if !posts.peers.is_current(*owner) => DeliverError::Gone,",
+        old: "posts.absent(pending.request.connection)",
+        new: "DeliverError::Gone",
         caught_by: Test::Simulation,
     },
     Mutant {
