@@ -248,7 +248,7 @@ impl<R> Session<R> {
     pub fn hand_over(&mut self, caller: R, out: &mut Effects<R>) {
         match self.queues.role.replication() {
             Some(replication) => {
-                replication.hand_over(Record::HandOver, &mut self.profile, caller, out)
+                replication.hand_over(Record::HandOver, &mut self.profile, caller, out);
             }
             None => out.answer(caller, Err(DeliverError::Unknown)),
         }

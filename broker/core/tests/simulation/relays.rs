@@ -159,7 +159,7 @@ impl World {
                         let own = outcome.clone();
                         match swap.begin(Box::new(move |moved| *own.lock() = Some(moved))) {
                             Some(_) if self.chance.one_in(20) => {
-                                relay.step = Step::Pausing(self.now)
+                                relay.step = Step::Pausing(self.now);
                             }
                             Some(swap) => *prepared.lock() = Some(Ok(swap)),
                             None => {

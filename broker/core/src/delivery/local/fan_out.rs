@@ -265,7 +265,7 @@ impl<H: Host> Slice<'_, H> {
                 // The client gets the message at the other node, which may not have waited for that.
                 Err(DeliverError::MOVED) if is_near_swap => sum.nodes_unknown = 1,
                 answer => count(sum, name, answer.map(drop)),
-            })
+            });
         });
         let is_brought = |id| is_near_swap && swap::has_brought(now, session, id);
         match has_it || outgoing.publication.is_some_and(is_brought) {

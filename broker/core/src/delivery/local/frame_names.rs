@@ -35,7 +35,7 @@ impl FrameNames {
                 message.frame = SharedFrame::whole(Message::text(""));
             }
             Some((_, name)) => {
-                message.frame_name = *name.insert(names.fetch_add(1, Ordering::Relaxed) + 1)
+                message.frame_name = *name.insert(names.fetch_add(1, Ordering::Relaxed) + 1);
             }
             None => {
                 self.bytes += message.frame.bytes();
