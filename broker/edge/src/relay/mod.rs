@@ -97,11 +97,14 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Relay<S> {
         let compression = Compression::continued(&client.extensions, left.compression)?;
         let found = edge.gateway.returning.find(client.connection, &Scope::everyone(), true).await;
         let Whereabouts::Here(handle) = found else { return None };
-        // The client may have given this socket up, and returned with another.
-        if !handle.read(Session::awaits_socket) {
-            return None;
-        }
-        let Released { mut machine, stage_permit } = handle.attachment.recover().await?;
+        let Released { mut machine, stage_permit } = loop {
+            // The client may have given this socket up, and returned with another.
+            handle.read(Session::awaits_socket).then_some(())?;
+            // After a failover, the connection may wait long for its task.
+            if let Some(released) = handle.attachment.recover().await {
+                break released;
+            }
+        };
         permits.stage = stage_permit;
         let now = Instant::now();
         machine.on_resumed(now);
