@@ -22,7 +22,8 @@ use crate::messages::awaited::AwaitedMessage;
 use crate::messages::resend::{Pushed, ResendBuffer, ResendLimits};
 use crate::record::MessageRecord;
 
-/// A message that the owner has not numbered after this time was rejected there.
+/// The owner has rejected a message if it sends a record this much later, and has still not numbered it. Its silence shows nothing:
+/// it may have failed, and a takeover can wait for minutes.
 const UNNUMBERED_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -36,8 +37,6 @@ pub struct CopiedMessages {
     unnumbered_bytes: usize,
     /// The last message of each publisher and topic that did not fit, and when. It is missing until the owner numbers it.
     dropped: Vec<(PublicationId, Instant)>,
-    /// Since when the owner can number nothing. Messages do not age after that, however long the takeover waits for its turn.
-    ended_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -59,7 +58,6 @@ impl CopiedMessages {
             unnumbered: VecDeque::new(),
             unnumbered_bytes: 0,
             dropped: Vec::new(),
-            ended_at: None,
         }
     }
 
@@ -155,21 +153,19 @@ impl CopiedMessages {
         if self.received.has_received(now, id) {
             return;
         }
-        let now = self.ended_at.unwrap_or(now);
-        self.drop_rejected(now);
         let fits = self.unnumbered_bytes + frame.bytes() <= limits.bytes_max;
         if self.unnumbered.len() >= limits.messages_max || !fits {
-            self.dropped.retain(|(other, since)| {
-                (other.publisher, other.topic) != (id.publisher, id.topic) && is_recent(now, *since)
-            });
+            self.dropped
+                .retain(|(other, _)| (other.publisher, other.topic) != (id.publisher, id.topic));
             return self.dropped.push((id, now));
         }
         self.unnumbered_bytes += frame.bytes();
         self.unnumbered.push_back(Unnumbered { id, frame, expires_at, since: now, filter: None });
     }
 
-    /// Drops the messages that the owner would have numbered by this time.
+    /// Drops the messages that the owner would have numbered before its record at this time.
     pub(crate) fn drop_rejected(&mut self, at: Instant) {
+        self.dropped.retain(|(_, since)| is_recent(at, *since));
         while self.unnumbered.front().is_some_and(|first| !is_recent(at, first.since)) {
             self.take_unnumbered(0);
         }
@@ -196,13 +192,9 @@ impl CopiedMessages {
 
     /// This node refuses the owner's further records.
     pub fn on_last_record(&mut self, now: Instant) {
-        if self.ended_at.is_none() {
-            self.ended_at = Some(now);
-            // `received` may forget these before the takeover.
-            self.unnumbered.retain(|message| !self.received.has_received(now, message.id));
-            self.unnumbered_bytes =
-                self.unnumbered.iter().map(|message| message.frame.bytes()).sum();
-        }
+        // `received` may forget these before the takeover.
+        self.unnumbered.retain(|message| !self.received.has_received(now, message.id));
+        self.unnumbered_bytes = self.unnumbered.iter().map(|message| message.frame.bytes()).sum();
     }
 
     /// This node continues the connection. If too many messages are unacknowledged, the buffer cannot be recovered.
@@ -218,8 +210,7 @@ impl CopiedMessages {
             self.unnumbered_bytes,
             "the unnumbered messages are miscounted"
         );
-        let ended_at = self.ended_at.unwrap_or(now);
-        let mut has_overflowed = self.dropped.iter().any(|(_, since)| is_recent(ended_at, *since));
+        let mut has_overflowed = !self.dropped.is_empty();
         for Unnumbered { id, frame, expires_at, .. } in std::mem::take(&mut self.unnumbered) {
             if self.received.on_received(now, id) {
                 match self.numbered.push(now, limits, frame.clone(), expires_at) {
@@ -300,8 +291,10 @@ mod tests {
         let (now, mut copy) = (Instant::now(), CopiedMessages::new(1, 0, Received::default()));
         let later = now + UNNUMBERED_MAX * 3;
         copy.on_published(now, LIMITS, id(1), (frame(), None));
-        copy.on_last_record(now);
+        // The node has not come to this copy yet.
         copy.on_published(later, LIMITS, id(2), (frame(), None));
+        copy.drop_rejected(now);
+        copy.on_last_record(later);
         assert_eq!(copy.take_over(later, LIMITS, drop).0.len(), 2);
     }
 
