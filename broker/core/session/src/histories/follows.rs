@@ -55,7 +55,7 @@ pub(crate) struct Follow {
     pub(crate) missed: Option<Position>,
     /// Set while the client has had no room for anything of the history. It is owed the messages after this offset. Earlier
     /// ones may expire meanwhile without leaving a gap.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) untold: Option<u64>,
     /// The newest message that is known to exist. It stays as it is once the connection is closing.
     #[serde(skip)]
@@ -236,7 +236,10 @@ impl Follows {
     /// The owner has queued a message of a history. The standby may not know of the join yet.
     pub(crate) fn on_copied(&mut self, position: Position) {
         match self.on_begun(position.topic) {
-            Some(follow) => follow.start = Start::After(position),
+            Some(follow) => {
+                follow.start = Start::After(position);
+                follow.untold = None;
+            }
             None => self.requested.after.push(position),
         }
     }
@@ -360,5 +363,23 @@ impl Follow {
     fn on_newer(&mut self, position: Position) {
         let known = self.newest.filter(|newest| newest.epoch == position.epoch);
         self.newest = known.max(Some(position));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_owes_the_first_notice_until_the_owner_has_queued_it() {
+        let position = Position { topic: TopicId(1), epoch: 1, offset: 5 };
+        let follow = Follow::new(&Audience::Group("room".into()), Start::After(position), true);
+        let mut own = Follows::default();
+        own.by_topic.insert(position.topic, Follow { untold: Some(5), ..follow });
+        let sent = serde_json::to_vec(&own.copy()).unwrap();
+        let mut copy = Follows::from(serde_json::from_slice::<CopiedFollows>(&sent).unwrap());
+        assert_eq!(copy.by_topic[&position.topic].position(), None);
+        copy.on_copied(position);
+        assert_eq!(copy.by_topic[&position.topic].position(), Some(position));
     }
 }
