@@ -81,7 +81,7 @@ pub struct Local<H: Host> {
     pub(crate) repairing: Arc<Slices<H>>,
     /// The same for new copies, which do not give way to broadcasts.
     pub(crate) copying: Arc<Slices<H>>,
-    workers: usize,
+    moving_threads: usize,
     recovery_timeout: Duration,
     pub(crate) keys: Keys,
     passed_on: AtomicU64,
@@ -133,7 +133,7 @@ impl<H: Host> Local<H> {
             paced,
             repairing,
             copying,
-            workers: settings.workers,
+            moving_threads: (settings.workers / BACKGROUND_SHARE).max(2),
             recovery_timeout: settings.recovery_timeout,
             keys: Keys::new(host.now(), settings.key_bytes_max),
             passed_on: AtomicU64::new(0),
@@ -142,12 +142,12 @@ impl<H: Host> Local<H> {
 
     /// The number of copies, takeovers or other moves of one kind that may wait for other nodes at the same time.
     pub(crate) fn window(&self) -> usize {
-        self.slices.size * self.workers.max(2)
+        self.slices.size * self.moving_threads
     }
 
-    /// A queue for these, on which all threads can work.
+    /// A queue for these, on which a quarter of the threads can work. The others serve the clients that these moves bring.
     pub(crate) fn parallel_jobs(&self, slices: &Slices<H>) -> Arc<Jobs<H>> {
-        Jobs::on_threads(&self.host, slices, self.window(), self.workers)
+        Jobs::on_threads(&self.host, slices, self.window(), self.moving_threads)
     }
 
     /// The connection has ended at this node, or has moved. It may be called again.
