@@ -207,7 +207,7 @@ impl World {
         let (id, run, number) = (call.handle.info.connection, call.handle.owner, call.number);
         self.trace(format_args!("{run} calls the backend with event {number} of {id}"));
         assert!(self.truth.is_current(run), "{run} calls with event {number} after its eviction");
-        let owner = self.truth.entry(id).map(|entry| entry.owner);
+        let owner = self.truth.entry(id).and_then(|entry| self.truth.holder(entry));
         assert_eq!(owner, Some(run), "{id}: a former owner calls with event {number}");
         let disconnects = self.backend.get(&id).map_or(0, |called| called.disconnects);
         assert_eq!(disconnects, 0, "{id}: event {number} follows $disconnect");
