@@ -45,6 +45,8 @@ async fn a_connection_follows_its_client_and_neither_client_nor_backend_notices(
         member.acknowledge(next - 1).await;
     }
     publish(&cluster, 1, next..next + 1).await;
+    // Its record has taken the last acknowledgement to the standby.
+    member.expect(next..next + 1).await;
     cluster.take(0).kill().await;
     member.client =
         eventually("the return", || async { member.try_attempt(&cluster, 1).await.ok() }).await;
