@@ -279,6 +279,30 @@ async fn a_draining_node_still_answers_callers() {
     assert!(node.wait().await.success());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_that_crosses_the_last_goaway_does_not_break_an_earlier_call() {
+    let mut cluster = Cluster::of(1).start().await;
+    let (mut reader, mut writer) = open(cluster.node(0).at("api"), &[]).await;
+    let call = |stream| frame(HEADERS, END_HEADERS, stream, &block_of(&[]));
+    writer.write_all(&[call(1), frame(PING, 0, 0, b"accepted")].concat()).await.unwrap();
+    while reader.frame().await.unwrap().kind != PING {}
+    let node = cluster.take(0);
+    node.signal(Signal::SIGTERM);
+    assert_eq!(reader.reset().await, Some(0));
+    let ping = reader.frame().await.unwrap();
+    assert_eq!(ping.kind, PING);
+    // The order in which gRPC's C library writes these.
+    let frames = [
+        frame(PING, ACK, 0, &ping.payload),
+        call(3),
+        frame(WINDOW_UPDATE, 0, 3, &5_u32.to_be_bytes()),
+        frame(DATA, END_STREAM, 1, &prefixed(0, &encoded("AAAAAAAAAAAAAAAAAAAAAA", "x"))),
+    ];
+    writer.write_all(&frames.concat()).await.unwrap();
+    while reader.frame().await.expect("the first call gets its response").kind != HEADERS {}
+    assert!(node.wait().await.success());
+}
+
 /// Sends a flood and then a Ping. Returns an error, with its code, if the connection ended before the Pong.
 async fn flood_with(api: SocketAddr, flood: Vec<u8>) -> Result<(), Option<u32>> {
     let (mut reader, mut writer) = open(api, &[]).await;

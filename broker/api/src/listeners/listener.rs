@@ -36,7 +36,6 @@ use posthorn_types::limits::slots::{Opened, Slots};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit as Permit, Semaphore};
-use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
@@ -48,6 +47,7 @@ use crate::checks::log_target;
 use crate::checks::remote::Remote;
 use crate::checks::slot::{SharedSlots, Slot};
 use crate::listeners::dispatcher::Dispatcher;
+use crate::listeners::late_streams::LateStreams;
 use crate::listeners::turns::{RESETS_MAX, Turns};
 
 /// Maximum number of concurrent streams of one HTTP/2 connection.
@@ -241,11 +241,13 @@ impl HttpListener {
         });
         let received = Arc::new(AtomicUsize::new(0));
         let counter = received.clone();
-        let count = move |bytes: &[u8]| {
+        let mut late_streams = LateStreams::default();
+        let on_read = move |bytes: &mut [u8]| {
+            late_streams.on_read(bytes);
             counter.fetch_add(bytes.len(), Ordering::Relaxed);
         };
         let turns = Turns::default();
-        let io = TokioIo::new(turns.limit(InspectReader::new(stream, count)));
+        let io = TokioIo::new(turns.limit(stream, on_read));
         let builder = if is_link { &self.link_builder } else { &self.builder };
         let mut connection = std::pin::pin!(builder.serve_connection(io, service));
         // The set polls the timers only when one of them wakes it, instead of with each request.

@@ -3,5 +3,6 @@
 pub(crate) mod admin;
 pub(crate) mod dispatcher;
 pub(crate) mod edge_calls;
+mod late_streams;
 pub(crate) mod listener;
 mod turns;

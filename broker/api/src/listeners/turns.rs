@@ -21,8 +21,9 @@ pub(super) const RESETS_MAX: usize = TURN_BYTES / 32;
 pub(super) struct Turns(Arc<AtomicUsize>);
 
 /// A stream that can be read only within [`Turns::run`].
-pub(super) struct InTurns<S> {
+pub(super) struct InTurns<S, F> {
     stream: S,
+    on_read: F,
     left: Arc<AtomicUsize>,
 }
 
@@ -33,8 +34,9 @@ pub(super) struct Running<'a, F> {
 }
 
 impl Turns {
-    pub(super) fn limit<S>(&self, stream: S) -> InTurns<S> {
-        InTurns { stream, left: self.0.clone() }
+    /// `on_read` gets all bytes before the connection does.
+    pub(super) fn limit<S, F>(&self, stream: S, on_read: F) -> InTurns<S, F> {
+        InTurns { stream, on_read, left: self.0.clone() }
     }
 
     /// Runs the connection that has the stream.
@@ -52,7 +54,7 @@ impl<F: Future> Future for Running<'_, F> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for InTurns<S> {
+impl<S: AsyncRead + Unpin, F: FnMut(&mut [u8]) + Unpin> AsyncRead for InTurns<S, F> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -63,15 +65,17 @@ impl<S: AsyncRead + Unpin> AsyncRead for InTurns<S> {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
+        let before = buffer.filled().len();
         let mut part = (&mut self.stream).take(left as u64);
         let read = Pin::new(&mut part).poll_read(context, buffer);
         let left = part.limit() as usize;
         self.left.store(left, Ordering::Relaxed);
+        (self.on_read)(&mut buffer.filled_mut()[before..]);
         read
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for InTurns<S> {
+impl<S: AsyncWrite + Unpin, F: Unpin> AsyncWrite for InTurns<S, F> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
