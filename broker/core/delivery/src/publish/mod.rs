@@ -15,6 +15,7 @@
 //! * The publish of a client outlasts a pause, because the client may never learn of a failure.
 
 mod completion;
+mod evicted;
 mod member_command;
 pub(crate) mod missed_owners;
 pub(crate) mod receiver;
@@ -165,8 +166,8 @@ impl<H: Host> Publisher<H> {
         let then = |total: Total| then(total.map(Reached::with_standbys));
         let needs_history = post.is_last || post.is_awaited;
         if let Some(wait_max) = post.wait_max.filter(|_| rule.is_none() && !needs_history) {
-            let tally = self.wait_at_most(wait_max, then, on_settled);
-            return self.broadcast_into(request, deadline, client_of, |_| tally);
+            let tally_for = |id| self.wait_at_most(wait_max, id, then, on_settled);
+            return self.broadcast_into(request, deadline, client_of, tally_for);
         }
         let then = |total| {
             on_settled(&total);
@@ -184,12 +185,15 @@ impl<H: Host> Publisher<H> {
     fn wait_at_most(
         &self,
         wait_max: Duration,
+        id: Option<PublicationId>,
         then: impl Then<Total>,
         on_settled: impl FnOnce(&Total) + Send + 'static,
     ) -> Tally<Total> {
         let then = Once::new(then);
         let early = then.share();
+        let host = self.host.clone();
         let tally = Tally::new(Ok(Reached::default()), move |total| {
+            let total = evicted::checked(&*host, id, total);
             on_settled(&total);
             if let Some(then) = then.take() {
                 then(total);
@@ -276,9 +280,11 @@ impl<H: Host> Publisher<H> {
     ) {
         let this = self.clone();
         let topic = request.is_publish().then(|| request.topic.clone());
+        let may_be_missed = evicted::may_be_missed(&request);
         self.broadcast_into(request, deadline, client_of, |id| {
             Tally::new(Ok(Reached::default()), move |total| {
                 let Some((topic, id)) = topic.zip(id) else { return then(total) };
+                let total = evicted::checked(&*this.host, may_be_missed.then_some(id), total);
                 missed_owners::tell(&this, deadline, &topic, id, total, then);
             })
         });

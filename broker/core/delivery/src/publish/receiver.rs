@@ -24,6 +24,7 @@ use crate::local::fan_out::{FanOut, ForCopies, Slice};
 use crate::local::handle::Handle;
 use crate::local::rounds::{Visit, Visitor};
 use crate::peers::request::{Broadcast, Total};
+use crate::publish::evicted;
 use crate::publish::member_command::MemberCommand;
 use crate::standby::copies::Copies;
 use crate::standby::fail_over::may_fail_over;
@@ -101,10 +102,14 @@ impl<H: Host> Receiver<H> {
         run: NodeRun,
         broadcast: &Broadcast,
         passage: Passage,
-        then: BoxThen<Total>,
+        mut then: BoxThen<Total>,
     ) {
         if passage == Passage::Drop {
             return then(Ok(Reached::default()));
+        }
+        let publish = broadcast.publication.filter(|_| evicted::may_be_missed(&broadcast.request));
+        if self.gate.is_active() && evicted::has_outlived_its_run(&*self.host, publish) {
+            then = Box::new(|total| then(evicted::uncertain(total)));
         }
         match run_for(self.host.lease_status(), &broadcast.request) == Some(run) {
             true => self.apply(run, broadcast, then),

@@ -94,7 +94,7 @@ impl<H: Host> Flushes<H> {
                 host.send(other, 0, PeerRequest::Flush(run), CHANGE_TIMEOUT, move |reply| {
                     let is_flushed = match reply {
                         Ok(PeerReply::Flush(is_flushed)) => is_flushed,
-                        // An evicted run publishes nothing.
+                        // The publishes of an evicted run do not count as complete.
                         _ => !this.peers.is_current(other),
                     };
                     all.add(|is_done| *is_done &= is_flushed);

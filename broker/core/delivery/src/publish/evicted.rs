@@ -1,0 +1,86 @@
+//! Keeps a publish from counting as complete if its own run is evicted while it is on its way.
+//!
+//! A [flush](crate::standby::flush) does not wait for an evicted run. So a member may have moved to a node that does not get the
+//! publish. Its former owner knows of the eviction, and says so in its answer. A publisher that stops waiting for that answer
+//! knows of the eviction itself.
+
+use posthorn_types::message::command::AudienceRequest;
+use posthorn_types::message::outcome::{DeliverError, Reached};
+use posthorn_types::message::publication::PublicationId;
+
+use crate::host::Host;
+use crate::peers::request::Total;
+
+/// A member that has moved reads the messages of a history itself.
+pub(super) fn may_be_missed(request: &AudienceRequest) -> bool {
+    request.command.post().is_some_and(|post| post.body.mark().is_none())
+}
+
+pub(super) fn has_outlived_its_run(host: &impl Host, publish: Option<PublicationId>) -> bool {
+    publish.is_some_and(|id| host.directory(|all| all.is_over(id.publisher)))
+}
+
+/// The outcome of such a publish, at one node or at all.
+pub(super) fn uncertain(total: Total) -> Total {
+    match total {
+        Ok(sum) => Ok(Reached { nodes_unknown: sum.nodes_unknown.max(1), ..sum }),
+        Err(DeliverError::FENCED) => Ok(Reached::unknown_node()),
+        Err(error) => Err(error),
+    }
+}
+
+pub(super) fn checked(host: &impl Host, publish: Option<PublicationId>, total: Total) -> Total {
+    if has_outlived_its_run(host, publish) { uncertain(total) } else { total }
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_cluster::directory::{Command, TopicChange};
+    use posthorn_cluster::update_batcher::Change;
+    use posthorn_types::ids::NodeRun;
+
+    use super::*;
+    use crate::peers::request::{Broadcast, Lost};
+    use crate::peers::rpc::Verdict;
+    use crate::tests::*;
+
+    fn unknown_nodes(total: Total) -> Option<u32> {
+        total.ok().map(|sum| sum.nodes_unknown)
+    }
+
+    #[test]
+    fn a_node_with_copies_does_not_vouch_for_the_publish_of_an_evicted_run() {
+        let node = node(&[HERE, OTHER]);
+        open_protected(&node, 1);
+        let request = publish("room", "");
+        let topic = request.topic.id();
+        let publication = Some(PublicationId { publisher: OTHER, topic, number: 1, key: None });
+        let broadcast = Broadcast { request, publication, encoded: Default::default() };
+        let results = Results::new();
+        node.receiver.on_request(HERE, &broadcast, results.map(unknown_nodes));
+        node.host.commit(&Command::Evict { run: OTHER });
+        for run in [HERE, NodeRun { incarnation: 2, ..HERE }] {
+            node.receiver.on_request(run, &broadcast, results.map(unknown_nodes));
+        }
+        node.host.confirm_all();
+        assert_eq!(results.take(), [Some(0), Some(1), Some(1)]);
+    }
+
+    #[test]
+    fn an_evicted_publisher_does_not_rely_on_the_standbys_of_an_evicted_owner() {
+        for (evicted, unknown) in [(&[OTHER][..], 0), (&[HERE, OTHER], 1)] {
+            let node = node(&[HERE, OTHER]);
+            node.interest.review();
+            node.host.reply("rpc", rpc_reply(Verdict::Done));
+            let added = TopicChange { topic: group("room").id(), is_added: true };
+            node.host.commit_other(Change::Topic(added));
+            let results = Results::new();
+            let then = results.map(unknown_nodes);
+            node.publisher.send(publish("room", ""), node.host.deadline(), None, then);
+            node.host.pass_ms(1);
+            evicted.iter().for_each(|run| node.host.commit(&Command::Evict { run: *run }));
+            node.host.reply("broadcast", Err(Lost::Unknown));
+            assert_eq!(results.take(), [Some(unknown)]);
+        }
+    }
+}
