@@ -50,8 +50,9 @@ impl World {
             self.coverage.count(Happened::MovedTwice);
         } else if !is_awaited && self.now < chase.until && self.clients.contains_key(&chase.id) {
             if let Some(handle) = handle.filter(|own| !is_away && own.read(Session::is_protected)) {
-                self.move_on(&handle);
+                self.let_standby_take_over(&handle);
             }
+            self.wake_former_owners(&chase);
             return self.chase = Some(chase);
         }
         if let Some(process) = self.process(chase.caller.0, chase.caller.1) {
@@ -92,13 +93,31 @@ impl World {
         })
     }
 
+    /// Only after the takeover. An owner that noticed it earlier would usually prevent it, by giving its standby up.
+    fn wake_former_owners(&self, chase: &Chase) {
+        let owner = self.truth.entry(chase.id).map(|entry| entry.owner);
+        let former = chase.asked.iter().filter(|run| Some(**run) != owner);
+        let processes = former.flat_map(|run| &self.machines[run.node.0 as usize].process);
+        for handle in processes.filter_map(|own| own.delivery.registry.get(chase.id)) {
+            send_record(&handle);
+        }
+    }
+
     /// The standby takes over, as for a client that returns there. The owner notices that at its next record.
     pub(crate) fn move_on(&self, handle: &Arc<Handle>) {
+        self.let_standby_take_over(handle);
+        send_record(handle);
+    }
+
+    fn let_standby_take_over(&self, handle: &Handle) {
         let (id, standby) = (handle.info.connection, handle.read(Session::standby));
         let process = standby.and_then(|run| self.machines[run.node.0 as usize].process.as_ref());
         if let Some(process) = process {
             process.delivery.copies.take_over(id, Box::new(|_| ()));
         }
-        handle.with(|session, out| session.on_succeeded(0, out));
     }
+}
+
+fn send_record(handle: &Arc<Handle>) {
+    handle.with(|session, out| session.on_succeeded(0, out));
 }
