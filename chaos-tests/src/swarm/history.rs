@@ -3,6 +3,7 @@
 //! No two records have the same time. So the time of its first record also names a connection, a
 //! call or a fault. A message contains the name of its call.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -56,6 +57,8 @@ pub enum Event {
         effect: Effect,
     },
     FaultEnded(Time),
+    /// From now on, these nodes of cell 0 run the last release.
+    OldNodes(BTreeSet<usize>),
     /// The machine has given the harness no CPU, or its disk has not answered, since this time.
     Stalled(Time),
     /// All nodes and clients work again, and everything has its second copy.

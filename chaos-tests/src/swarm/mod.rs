@@ -82,6 +82,7 @@ async fn run_on(hosts: Option<Arc<Hosts>>, plan: &Plan, rounds: usize, folder: &
 impl Run<'_> {
     async fn play(&mut self, rounds: usize) {
         self.await_health().await;
+        self.workload.history().record(Event::OldNodes(self.site.old_nodes.clone()));
         self.workload.start(self.site.listeners());
         self.workload.recover().await;
         for _ in 0..rounds {
@@ -116,6 +117,7 @@ impl Run<'_> {
         begun.sort_by_key(|(fault, _)| fault.kind == Feature::Restart);
         for (fault, name) in begun {
             self.site.end(fault).await;
+            self.workload.history().record(Event::OldNodes(self.site.old_nodes.clone()));
             self.workload.end_fault(name);
         }
     }

@@ -1,6 +1,6 @@
 //! The nodes of a run, with their disks and networks, and the faults that these can have.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +35,8 @@ pub(super) struct Site {
     disks: Option<DiskFaults>,
     /// By the calling node and the called cell.
     links: BTreeMap<(usize, usize), Link>,
+    /// The nodes that run the last release.
+    pub(super) old_nodes: BTreeSet<usize>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -84,8 +86,16 @@ impl Site {
         }
         let has_disks = plan.has(HangDisk) || plan.has(SlowDisks);
         let disks = has_disks.then(|| DiskFaults::build(clusters[0].folder()));
-        let mut site =
-            Site { plan: plan.clone(), chance, backend_url, clusters, hosts, disks, links };
+        let mut site = Site {
+            plan: plan.clone(),
+            chance,
+            backend_url,
+            clusters,
+            hosts,
+            disks,
+            links,
+            old_nodes: BTreeSet::new(),
+        };
         for node in 0..plan.cells.len() {
             site.configure(node, plan);
             site.equip(node);
@@ -229,6 +239,8 @@ impl Site {
     fn equip(&mut self, node: usize) {
         let (cell, index) = self.place(node);
         let is_old = self.plan.has(LastRelease) && cell == 0 && (index == 0 || self.chance.coin());
+        self.old_nodes.remove(&node);
+        self.old_nodes.extend(is_old.then_some(node));
         let mut launch = if is_old { releases::LAST.launch() } else { Launch::default() };
         launch.environment.extend(self.disks.iter().flat_map(|disks| disks.environment(node)));
         self.clusters[cell].equip(index, launch);

@@ -1,7 +1,7 @@
 //! The records of a history, sorted by connection and by call. [`NEVER`] stands for a time that
 //! has not come.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
 use super::causes::Causes;
@@ -18,6 +18,8 @@ pub struct Facts<'a> {
     pub(super) connections: BTreeMap<Time, Connection<'a>>,
     pub(super) calls: BTreeMap<Time, CallFacts<'a>>,
     pub(super) causes: Causes<'a>,
+    /// The nodes that run the last release from each time on.
+    pub(super) old_nodes: BTreeMap<Time, &'a BTreeSet<usize>>,
     pub(super) at_rest: Time,
     pub(super) finished: Time,
 }
@@ -61,6 +63,7 @@ impl<'a> Facts<'a> {
             connections: BTreeMap::new(),
             calls: BTreeMap::new(),
             causes: Causes::of(plan, records),
+            old_nodes: BTreeMap::new(),
             at_rest: NEVER,
             finished: NEVER,
         };
@@ -112,6 +115,7 @@ impl<'a> Facts<'a> {
                 call.ended = at;
                 call.reply = reply.clone();
             }
+            Event::OldNodes(nodes) => _ = self.old_nodes.insert(at, nodes),
             Event::AtRest => self.at_rest = at,
             Event::Finished => self.finished = at,
             _ => (),

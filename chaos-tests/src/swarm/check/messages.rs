@@ -254,15 +254,22 @@ fn loss_from_history(
     (!has_left && !connection.is_reset(&call.target, call.name, at)).then_some((text, at))
 }
 
-/// Whether the client has got the close code of a backend that had waited for this call.
 /// A node of 0.6.0 does not send 4410 to a client that was away when its close began.
 fn has_resumed_into_old_close(facts: &Facts<'_>, connection: &Connection<'_>) -> bool {
     let close = connection.closes.first().copied().unwrap_or(NEVER);
-    facts.plan.has(Feature::LastRelease)
-        && matches!(connection.close_code, Some(4000..4410))
+    matches!(connection.close_code, Some(4000..4410))
         && connection.seen.iter().any(|(at, seen)| *at > close && matches!(seen, Seen::Resumed(_)))
+        && has_ended_at_old_node(facts, connection)
 }
 
+fn has_ended_at_old_node(facts: &Facts<'_>, connection: &Connection<'_>) -> bool {
+    let old_nodes = facts.old_nodes.range(..connection.ended).next_back();
+    let end = connection.invocations.iter().find(|(_, call)| call.route == "$disconnect");
+    let node = end.and_then(|(_, call)| call.run.split_once('/')?.0.parse().ok());
+    connection.cell == 0 && old_nodes.zip(node).is_some_and(|((_, old), node)| old.contains(&node))
+}
+
+/// Whether the client has got the close code of a backend that had waited for this call.
 fn is_closed_after(call: &CallFacts<'_>, connection: &Connection<'_>) -> bool {
     matches!(connection.close_code, Some(4000..4410))
         && connection.closes.first().is_some_and(|close| *close > call.ended)
