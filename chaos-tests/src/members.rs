@@ -2,6 +2,7 @@
 //!
 //! Unlike the swarm's workload, this needs no backend, no idempotency keys and no list of faults.
 
+use std::error::Error as _;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -181,6 +182,10 @@ impl Hub {
                 self.on_accepted(&text, began);
             } else {
                 println!("{text} was not accepted for all: {response:?}");
+            }
+            // Only an error of the transport has a source.
+            if response.is_err_and(|status| status.source().is_some()) {
+                self.members.iter().for_each(|member| member.lock().inbox.on_abandoned(&text));
             }
         }
     }

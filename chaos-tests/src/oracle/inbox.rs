@@ -11,6 +11,8 @@ pub struct Inbox {
     last: BTreeMap<String, u64>,
     /// Messages that have not arrived yet, and when they were accepted.
     missing: BTreeMap<String, Instant>,
+    /// Messages that have not arrived, and whose calls ended without a response. Each may still arrive once, at any time.
+    abandoned: BTreeSet<String>,
     /// Messages that have arrived, although their senders have got no success, or not yet.
     pub unconfirmed: BTreeSet<String>,
     /// Messages that have arrived twice or too late, or that belong to no series.
@@ -24,8 +26,16 @@ impl Inbox {
         }
     }
 
+    /// The called node has failed before it responded.
+    pub fn on_abandoned(&mut self, text: &str) {
+        if !self.unconfirmed.contains(text) {
+            self.abandoned.insert(text.to_owned());
+        }
+    }
+
     pub fn on_received(&mut self, text: &str) {
-        if self.advance(text).is_none() {
+        let may_be_late = self.abandoned.remove(text);
+        if self.advance(text).is_none() && !may_be_late {
             self.disordered.push(text.to_owned());
         }
         if self.missing.remove(text).is_none() {
@@ -53,8 +63,8 @@ impl Inbox {
     fn advance(&mut self, text: &str) -> Option<()> {
         let (series, number) = text.rsplit_once('-')?;
         let number = number.parse().ok()?;
-        let last = self.last.insert(series.to_owned(), number);
-        (last < Some(number)).then_some(())
+        let is_newest = self.last.get(series) < Some(&number);
+        is_newest.then(|| _ = self.last.insert(series.to_owned(), number))
     }
 }
 
@@ -78,6 +88,18 @@ mod tests {
         inbox.on_received("a-2");
         assert_eq!(inbox.missing(late), 0);
         assert_eq!(inbox.unconfirmed, BTreeSet::new());
+    }
+
+    #[test]
+    fn an_abandoned_message_may_be_late_but_not_repeated() {
+        let mut inbox = Inbox::default();
+        inbox.on_received("a-0");
+        inbox.on_abandoned("a-0");
+        inbox.on_abandoned("a-1");
+        for text in ["a-3", "a-1", "a-2", "a-1", "a-0"] {
+            inbox.on_received(text);
+        }
+        assert_eq!(inbox.disordered, ["a-2", "a-1", "a-0"]);
     }
 
     #[test]
