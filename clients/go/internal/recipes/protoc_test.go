@@ -12,7 +12,7 @@ import (
 	"testing"
 )
 
-var services = []string{"admin", "ban", "connection", "group", "integration"}
+var services = []string{"admin", "ban", "connection", "deployment", "group", "integration"}
 
 func TestProtocGeneratesGoThatCompiles(t *testing.T) {
 	var plugins []string
