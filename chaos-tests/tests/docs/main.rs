@@ -3,6 +3,7 @@
 //!
 //! `docs/developing.md` explains how blocks are marked.
 
+mod authentication;
 mod commands;
 mod configurations;
 mod corrected;
@@ -12,6 +13,7 @@ mod facts;
 mod links;
 mod pages;
 mod references;
+mod retries;
 mod transcripts;
 
 use std::path::{Path, PathBuf};

@@ -103,6 +103,12 @@ async fn play(path: &str, place: u32) {
 }
 
 async fn play_in_first_api_folder(path: &str, place: u32) {
+    let mut stage = first_api_stage(place).await;
+    stage.perform(path).await;
+    stage.leave().await;
+}
+
+pub async fn first_api_stage(place: u32) -> Stage {
     let mut stage = Stage::new(place);
     stage.working_folder.push("docs/examples/first-api");
     // These replace `npm install`. Node.js also searches the parent folders.
@@ -112,8 +118,7 @@ async fn play_in_first_api_folder(path: &str, place: u32) {
         stage.link(Path::new(modules.expect("NODE_PATH is set")), link);
     }
     stage.link(&root().join("proto"), "proto");
-    stage.perform(path).await;
-    stage.leave().await;
+    stage
 }
 
 const EXAMPLE: &str = "cargo run -p posthorn-chaos --example backend --";
@@ -133,10 +138,10 @@ const STALL_WARNINGS: [&str; 5] = [
     "overloaded: slowing publishers",
 ];
 
-struct Stage {
+pub struct Stage {
     terminals: BTreeMap<String, Terminal>,
     /// Replaces 127.0.0.1.
-    address: String,
+    pub address: String,
     /// The actual connection IDs by those on the page.
     ids: BTreeMap<String, String>,
     /// A copy of the files that the page uses, laid out like the project.
@@ -172,13 +177,18 @@ impl Stage {
         Stage { terminals, address, ids, folder, working_folder: PathBuf::new(), path }
     }
 
+    /// The path of a file in the folder where terminals open.
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.folder.path().join(&self.working_folder).join(name)
+    }
+
     fn link(&self, target: &Path, name: &str) {
         let linked = std::os::unix::fs::symlink(target, self.folder.path().join(name));
         linked.expect("a link can be created");
     }
 
     /// Runs all terminals of a page. The page's loopback addresses are replaced by one of this test.
-    async fn perform(&mut self, path: &str) {
+    pub async fn perform(&mut self, path: &str) {
         let page = Page::read(path);
         let mut count = 0;
         for block in &page.blocks {
@@ -240,7 +250,7 @@ impl Stage {
         }
     }
 
-    async fn leave(self) {
+    pub async fn leave(self) {
         for mut terminal in self.terminals.into_values().rev() {
             terminal.input = None;
             for child in children(&terminal.shell) {
