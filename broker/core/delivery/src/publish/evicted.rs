@@ -59,9 +59,12 @@ mod tests {
         let results = Results::new();
         node.receiver.on_request(HERE, &broadcast, results.map(unknown_nodes));
         node.host.commit(&Command::Evict { run: OTHER });
-        for run in [HERE, NodeRun { incarnation: 2, ..HERE }] {
-            node.receiver.on_request(run, &broadcast, results.map(unknown_nodes));
-        }
+        node.receiver.on_request(HERE, &broadcast, results.map(unknown_nodes));
+        // It has handed its members over, and uses no copies yet.
+        let restarted = crate::tests::node(&[HERE, OTHER]);
+        restarted.host.commit(&Command::Evict { run: OTHER });
+        let former = NodeRun { incarnation: 0, ..HERE };
+        restarted.receiver.on_request(former, &broadcast, results.map(unknown_nodes));
         node.host.confirm_all();
         assert_eq!(results.take(), [Some(0), Some(1), Some(1)]);
     }

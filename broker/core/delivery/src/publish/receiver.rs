@@ -113,7 +113,7 @@ impl<H: Host> Receiver<H> {
         }
         match run_for(self.host.lease_status(), &broadcast.request) == Some(run) {
             true => self.apply(run, broadcast, then),
-            false => then(Err(DeliverError::FENCED)),
+            false => then(evicted::checked(&*self.host, publish, Err(DeliverError::FENCED))),
         }
     }
 
