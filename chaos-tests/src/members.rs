@@ -44,6 +44,8 @@ pub struct Plan {
     pub token: &'static str,
     pub key: AccessKey,
     pub publish_interval: Duration,
+    /// A node may crash during a publish, which can then arrive late.
+    pub has_crashes: bool,
 }
 
 struct Hub {
@@ -84,7 +86,14 @@ pub struct Report {
 impl Plan {
     pub fn new(listeners: Listeners, token: &'static str, key: &str) -> Plan {
         let key = AccessKey::new(key).expect("the key is long enough");
-        Plan { name: "hub", listeners, token, key, publish_interval: Duration::from_millis(50) }
+        Plan {
+            name: "hub",
+            listeners,
+            token,
+            key,
+            publish_interval: Duration::from_millis(50),
+            has_crashes: false,
+        }
     }
 }
 
@@ -184,7 +193,7 @@ impl Hub {
                 println!("{text} was not accepted for all: {response:?}");
             }
             // Only an error of the transport has a source.
-            if response.is_err_and(|status| status.source().is_some()) {
+            if self.plan.has_crashes && response.is_err_and(|status| status.source().is_some()) {
                 self.members.iter().for_each(|member| member.lock().inbox.on_abandoned(&text));
             }
         }

@@ -56,8 +56,8 @@ pub async fn start() -> Router {
         token: Some(token),
     };
     let load = Load::start(vec![listeners], history.clone(), recorder, &plan);
-    let members =
-        Members::start(members::Plan::new(listeners, token, &variable("HUB_KEY")), MEMBERS);
+    let hub = members::Plan::new(listeners, token, &variable("HUB_KEY"));
+    let members = Members::start(members::Plan { has_crashes: true, ..hub }, MEMBERS);
     let observer = Observer { history, load, members, reported_until: Mutex::new(0) };
     Router::new()
         .route("/connected", get(connected))
