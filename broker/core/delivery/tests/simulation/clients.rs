@@ -227,7 +227,10 @@ impl World {
         if let Some(audience) = call.audience() {
             let newest = client.newest.entry(audience.clone()).or_default();
             // Only the publishing run knows which nodes a publish has succeeded without.
-            let is_known = call.run.is_some_and(|run| self.truth.is_current(run));
+            let is_known = call.run.is_some_and(|run| {
+                let process = self.machines[run.node.0 as usize].process.as_ref();
+                self.truth.is_current(run) && process.is_some_and(|own| own.life == call.life)
+            });
             assert!(
                 !(lives && is_known && call.precedes(*newest)),
                 "{id} has the wrong order: it got {call:?} after {:?}",
