@@ -330,7 +330,8 @@ impl Shared {
     fn receive(&self, client: u64, message: &Message) {
         let Message::Text(text) = message else { return };
         let reported: Value = serde_json::from_str(text).expect("senders post JSON");
-        let number = |name: &str| reported[name].as_u64().expect("senders post numbers");
+        let number =
+            |name: &str| reported[name].as_u64().unwrap_or_else(|| panic!("no post: {text}"));
         let target = reported["to"].as_str().unwrap_or_default().to_owned();
         let (sender, sequence) = (number("sender"), number("sequence"));
         self.history.record(Event::Received { client, target, sender, sequence });
