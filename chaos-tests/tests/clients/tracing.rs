@@ -204,9 +204,13 @@ async fn published_messages_are_followed_to_each_node() {
     }
     let caller = json!({ "span": "00f067aa0ba902b7" });
     let publish = observer.named("posthorn.v1.GroupService/Publish", &caller).await;
-    let forward = observer.named("forward", &publish).await;
-    for (parent, node) in [(&publish, "node-0"), (&forward, "node-2")] {
-        let delivered = observer.named("deliver to members", parent).await;
+    let local = observer.named("deliver to members", &publish).await;
+    // A node whose replica is behind also forwards to nodes without members.
+    let is_remote = |span: &Value| span["name"] == local["name"] && span["node"] == "node-2";
+    let remote = observer.span("the delivery at node 2", is_remote).await;
+    let forward = observer.span("its parent", |span| span["span"] == remote["parent"]).await;
+    assert_eq!((&forward["name"], &forward["parent"]), (&json!("forward"), &publish["span"]));
+    for (delivered, node) in [(local, "node-0"), (remote, "node-2")] {
         assert_eq!((&delivered["node"], &delivered["trace"]), (&json!(node), &json!(TRACE)));
         let attributes = &delivered["attributes"];
         assert_eq!(
