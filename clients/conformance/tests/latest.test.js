@@ -14,6 +14,24 @@ after(() => cluster.stop());
 const watch = (user, group, more) => user.join(group, { hasValues: true, ...more });
 const hasValues = (join, all) => until(async () => (await join.values()).all, all);
 
+/** Waits for as long as the client makes progress. Each look at a large map takes time from the client, so it looks seldom. */
+async function reachesValues(join, values) {
+  let wrong = Infinity;
+  async function countWrong() {
+    await sleep(200);
+    const all = (await join.values()).all ?? new Map();
+    const keys = new Set([...values.keys(), ...all.keys()]);
+    return [...keys].filter((key) => all.get(key) !== values.get(key)).length;
+  }
+  let stalled = 0;
+  while (wrong > 0) {
+    const now = await countWrong();
+    stalled = now < wrong ? 0 : stalled + 1;
+    wrong = Math.min(wrong, now);
+    assert.ok(stalled < 150, `${now} keys stay wrong`);
+  }
+}
+
 it('each join gets the whole map, also an empty one, and after a leave or a deletion', async (t) => {
   const user = await startUser(t, cluster);
   const first = watch(user, 'fleet-small');
@@ -93,6 +111,6 @@ it('10,000 keys reach clients of all speeds while each node is killed, and no va
   isFeeding = false;
   await feeding;
   for (const { user } of readers) user.proxy.bytesPerMs = Infinity;
-  for (const reader of readers) await until(() => reader.values().then(({ all }) => all?.size === values.size && [...values].every(([key, value]) => all.get(key) === value)));
+  for (const reader of readers) await reachesValues(reader, values);
   assert.deepEqual(wentBack, []);
 });
