@@ -283,8 +283,11 @@ impl World {
         })
         .await;
         for node in 0..self.cluster.len() {
+            // Clients come and go all the time. So only a connection that differs at every look counts.
+            let mut suspects: Option<BTreeSet<String>> = None;
             self.until("the directory to match the clients", async || {
-                let held = self.load.sitting().len();
+                let held: BTreeSet<_> =
+                    self.load.sitting().into_iter().map(|own| own.connection).collect();
                 let all = ListConnectionsRequest {
                     page_size: 1000,
                     api_id: "dev".to_owned(),
@@ -292,9 +295,13 @@ impl World {
                 };
                 let all = authorized(TOKEN, all);
                 let entries = self.cluster.grpc(node).await.list_connections(all).await;
-                let entries = entries.ok()?.into_inner().connections.len();
+                let entries = entries.ok()?.into_inner().connections.into_iter();
+                let listed: BTreeSet<_> = entries.map(|own| own.connection_id).collect();
+                let differing = &listed ^ &held;
+                let suspects = suspects.get_or_insert_with(|| differing.clone());
+                suspects.retain(|id| differing.contains(id));
                 let orphans = self.metric(node, "posthorn_directory_orphans").await?;
-                (entries == held && orphans == 0.0).then_some(())
+                (suspects.is_empty() && orphans == 0.0).then_some(())
             })
             .await;
         }
