@@ -128,17 +128,22 @@ async fn be_rejected_for_long(owner: usize) {
     cluster.equip(FULL, Launch { files_max: Some(256), ..Launch::default() });
     cluster.bring_up(0..2).await;
     let mut members = join_all((0..12).map(|_| HubClient::connect(&cluster, owner))).await;
-    for member in &mut members {
-        member.client = member.attempt(&cluster, LEADER).await;
-    }
     let mut patient = members.pop().unwrap();
     let mut impostor = members.pop().unwrap();
     impostor.reconnection_token.clone_from(&patient.reconnection_token);
+    for member in &mut members {
+        member.client = member.attempt(&cluster, LEADER).await;
+    }
     let mut occupants = fill(&cluster, &mut members).await;
 
     patient.client.cut().await;
     cluster.await_metric(owner, SUSPENDED, 1.0).await;
     impostor.client.cut().await;
+    if owner == FULL {
+        // The two sockets have made room.
+        cluster.await_metric(owner, SUSPENDED, 2.0).await;
+        occupants.extend(fill(&cluster, &mut members).await);
+    }
     let keep_trying = async {
         loop {
             for client in [&patient, &impostor] {
