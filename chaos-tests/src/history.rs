@@ -49,6 +49,10 @@ pub enum Event {
         sender: u64,
         sequence: u64,
     },
+    /// A client received the error frame `Internal server error`.
+    MessageFailed {
+        client: u64,
+    },
     /// A client starts to close, or has disappeared.
     CloseBegin {
         client: u64,

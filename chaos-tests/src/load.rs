@@ -208,9 +208,10 @@ impl Load {
 }
 
 impl Crew {
+    /// Repeats the panic of a task, whose observations the history lacks.
     async fn end(&mut self) {
         self.stop.cancel();
-        while self.tasks.join_next().await.is_some() {}
+        std::mem::take(&mut self.tasks).join_all().await;
     }
 }
 
@@ -330,6 +331,10 @@ impl Shared {
     fn receive(&self, client: u64, message: &Message) {
         let Message::Text(text) = message else { return };
         let reported: Value = serde_json::from_str(text).expect("senders post JSON");
+        if reported["message"] == "Internal server error" {
+            self.history.record(Event::MessageFailed { client });
+            return;
+        }
         let number =
             |name: &str| reported[name].as_u64().unwrap_or_else(|| panic!("no post: {text}"));
         let target = reported["to"].as_str().unwrap_or_default().to_owned();
@@ -482,4 +487,17 @@ async fn chat(socket: &mut Socket, now: u64) {
     };
     // If sending fails, reading reports the error.
     let _ = tokio::time::timeout(Duration::from_secs(1), both).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    #[should_panic(expected = "an unexpected frame")]
+    async fn the_panic_of_a_task_fails_the_test() {
+        let mut crew = Crew::default();
+        crew.tasks.spawn(async { panic!("an unexpected frame") });
+        crew.end().await;
+    }
 }

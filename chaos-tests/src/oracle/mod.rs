@@ -43,6 +43,8 @@ pub enum Promise {
     OneOwner,
     /// One `$connect` and at least one `$disconnect`, with the same context.
     Lifecycle,
+    /// While the backend works, a client's message fails only at a node that loses the connection.
+    Routed,
     /// An open connection is always found. A connection reported as gone stays gone.
     Reachable,
     /// A node's counters match what others observed.

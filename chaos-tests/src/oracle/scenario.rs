@@ -28,6 +28,7 @@ pub(super) struct Connection {
     /// By sender and sequence number, in the order in which they were received.
     pub(super) received: Vec<(u64, u64)>,
     pub(super) calls: Vec<Call>,
+    pub(super) has_failed_message: bool,
 }
 
 pub(super) struct Post {
@@ -153,6 +154,9 @@ impl Scenario {
                 Event::Received { client, target, sender, sequence } => {
                     let own = clients.get(client).cloned().unwrap_or_default();
                     scenario.receive(&own, target, *sender, *sequence);
+                }
+                Event::MessageFailed { client } => {
+                    scenario.connection(&clients[client]).has_failed_message = true;
                 }
                 Event::CloseBegin { client } => {
                     if let Some(connection) = scenario.of_client(&clients, *client) {

@@ -93,6 +93,18 @@ fn a_node_that_closes_in_order_must_write_all_accepted_posts() {
 }
 
 #[test]
+fn only_a_fenced_node_may_fail_a_message() {
+    let mut failed = sound();
+    failed.insert(8, Event::MessageFailed { client: 1 });
+    assert_eq!(found(&failed, End::Midway), [Promise::Routed]);
+    assert_eq!(found(&without(&failed, is_end), End::InPeace), [Promise::Routed]);
+    failed.pop();
+    assert_eq!(found(&failed, End::Midway), [], "another run may still call `$disconnect`");
+    failed.push(called(Kind::Disconnect, "1/1"));
+    assert_eq!(found(&failed, End::InPeace), []);
+}
+
+#[test]
 fn misdirected_and_invented_messages_and_reused_ids_are_found() {
     let receive = |target: &str, sequence| {
         let target = target.to_owned();

@@ -228,7 +228,11 @@ impl Workload {
             return violations;
         }
         self.shared.leave.cancel();
-        self.reach(Event::Finished).await
+        let violations = self.reach(Event::Finished).await;
+        while let Some(ended) = self.others.try_join_next() {
+            ended.expect("clients and watchers do not panic");
+        }
+        violations
     }
 
     /// The violations so far.
