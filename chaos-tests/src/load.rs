@@ -199,6 +199,13 @@ impl Load {
         Ok(sitting)
     }
 
+    /// For a load that never ends: the panics of clients and senders since the last call.
+    pub fn take_panics(&mut self) -> Vec<String> {
+        let next =
+            || self.senders.tasks.try_join_next().or_else(|| self.clients.tasks.try_join_next());
+        std::iter::from_fn(next).filter_map(Result::err).map(|error| error.to_string()).collect()
+    }
+
     /// Ends the senders. Once the last post is answered, all clients read their remaining messages and
     /// leave.
     pub async fn end(&mut self) {

@@ -7,7 +7,6 @@ use crate::oracle::{End, Promise, Violation};
 
 pub(super) fn check(connection: &Connection, end: End, violations: &mut Vec<Violation>) {
     check_owner(connection, violations);
-    check_failed_message(connection, end, violations);
     if connection.calls.is_empty() && connection.opened_at.is_none() {
         return;
     }
@@ -48,18 +47,6 @@ pub(super) fn check(connection: &Connection, end: End, violations: &mut Vec<Viol
     let is_told = connection.disconnects().any(|call| (200..300).contains(&call.status));
     if end == End::InPeace && !accepted.is_empty() && has_ended && !is_told {
         violations.push(connection.violation(Promise::Lifecycle, "$disconnect was not called"));
-    }
-}
-
-/// A fenced node withdraws the calls that it has not written yet, and tells their clients. Another run then calls `$disconnect`.
-fn check_failed_message(connection: &Connection, end: End, violations: &mut Vec<Violation>) {
-    let has_kept_its_owner = match connection.disconnects().next() {
-        Some(call) => Some(&*call.run) == connection.owner(),
-        None => end == End::InPeace,
-    };
-    if connection.has_failed_message && has_kept_its_owner {
-        let what = "a message failed although its node was not fenced";
-        violations.push(connection.violation(Promise::Routed, what));
     }
 }
 

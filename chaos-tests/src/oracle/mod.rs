@@ -9,6 +9,7 @@ mod inbox;
 mod ledger;
 mod lifecycle;
 mod publishes;
+mod routing;
 mod scenario;
 #[cfg(test)]
 mod tests;
@@ -43,7 +44,7 @@ pub enum Promise {
     OneOwner,
     /// One `$connect` and at least one `$disconnect`, with the same context.
     Lifecycle,
-    /// While the backend works, a client's message fails only at a node that loses the connection.
+    /// A client's message fails only if its node is fenced, or cannot reach the backend.
     Routed,
     /// An open connection is always found. A connection reported as gone stays gone.
     Reachable,
@@ -71,6 +72,7 @@ pub fn check(records: &[Record], end: End) -> Vec<Violation> {
         directory::check(connection, &mut violations);
     }
     publishes::check(&scenario, &mut violations);
+    violations.extend(routing::check(records, &scenario, end));
     violations
 }
 

@@ -28,7 +28,6 @@ pub(super) struct Connection {
     /// By sender and sequence number, in the order in which they were received.
     pub(super) received: Vec<(u64, u64)>,
     pub(super) calls: Vec<Call>,
-    pub(super) has_failed_message: bool,
 }
 
 pub(super) struct Post {
@@ -155,9 +154,6 @@ impl Scenario {
                     let own = clients.get(client).cloned().unwrap_or_default();
                     scenario.receive(&own, target, *sender, *sequence);
                 }
-                Event::MessageFailed { client } => {
-                    scenario.connection(&clients[client]).has_failed_message = true;
-                }
                 Event::CloseBegin { client } => {
                     if let Some(connection) = scenario.of_client(&clients, *client) {
                         connection.close_begun_at.get_or_insert(at);
@@ -202,6 +198,7 @@ impl Scenario {
                 Event::Frozen { node } => _ = frozen.insert(node.to_string(), at),
                 Event::OpenBegin { .. }
                 | Event::OpenFailed { .. }
+                | Event::MessageFailed { .. }
                 | Event::CallFailed { .. }
                 | Event::FaultBegin { .. }
                 | Event::FaultEnd { .. } => (),

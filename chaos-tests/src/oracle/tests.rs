@@ -93,15 +93,22 @@ fn a_node_that_closes_in_order_must_write_all_accepted_posts() {
 }
 
 #[test]
-fn only_a_fenced_node_may_fail_a_message() {
-    let mut failed = sound();
-    failed.insert(8, Event::MessageFailed { client: 1 });
-    assert_eq!(found(&failed, End::Midway), [Promise::Routed]);
-    assert_eq!(found(&without(&failed, is_end), End::InPeace), [Promise::Routed]);
-    failed.pop();
-    assert_eq!(found(&failed, End::Midway), [], "another run may still call `$disconnect`");
-    failed.push(called(Kind::Disconnect, "1/1"));
-    assert_eq!(found(&failed, End::InPeace), []);
+fn a_failed_message_needs_a_cause() {
+    let failed = &[Event::MessageFailed { client: 1 }][..];
+    let unplugged = &[Event::FaultBegin { fault: "Unplug(0)".to_owned() }][..];
+    let takeover = &[called(Kind::Disconnect, "1/1")][..];
+    for (events, is_allowed) in [
+        (&[failed][..], false),
+        (&[failed, takeover], true),
+        (&[failed, &[called(Kind::Disconnect, "0/1")]], false),
+        (&[failed, &post(3, Outcome::Ok), takeover], false),
+        (&[unplugged, failed], true),
+        (&[failed, unplugged], false),
+    ] {
+        let history = [without(&sound(), is_end), events.concat()].concat();
+        let is_found = found(&history, End::InPeace).contains(&Promise::Routed);
+        assert_eq!(is_found, !is_allowed, "{events:?}");
+    }
 }
 
 #[test]

@@ -28,7 +28,7 @@ const POST_INTERVAL: Duration = Duration::from_millis(5);
 
 struct Observer {
     history: Arc<History>,
-    load: Load,
+    load: Mutex<Load>,
     members: Members,
     /// The end of the last report.
     reported_until: Mutex<u64>,
@@ -55,7 +55,7 @@ pub async fn start() -> Router {
         stay: None,
         token: Some(token),
     };
-    let load = Load::start(vec![listeners], history.clone(), recorder, &plan);
+    let load = Mutex::new(Load::start(vec![listeners], history.clone(), recorder, &plan));
     let hub = members::Plan::new(listeners, token, &variable("HUB_KEY"));
     let members = Members::start(members::Plan { has_crashes: true, ..hub }, MEMBERS);
     let observer = Observer { history, load, members, reported_until: Mutex::new(0) };
@@ -67,7 +67,7 @@ pub async fn start() -> Router {
 
 /// Returns 200 once every client is connected, and a second node has a copy of each connection that can have one.
 async fn connected(State(observer): State<Arc<Observer>>) -> (StatusCode, String) {
-    let clients = observer.load.sitting().len();
+    let clients = observer.load.lock().sitting().len();
     let are_safe = observer.members.are_safe().await;
     let is_ready = clients == CLIENTS && are_safe;
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -88,6 +88,7 @@ async fn report(
     let seen = Seen::of(&records, since..until);
     let mut faults: Vec<_> =
         oracle::check(&records, End::Midway).iter().map(ToString::to_string).collect();
+    faults.extend(observer.load.lock().take_panics());
     if is_planned && seen.lost > 0 {
         faults.push(format!("{} accepted messages were lost", seen.lost));
     }
