@@ -1,5 +1,7 @@
 //! Deployments with silent nodes, a hanging disk, no quorum, and a full store.
 
+use std::time::{Duration, Instant};
+
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cluster::Cluster;
@@ -98,6 +100,7 @@ async fn a_full_store_causes_no_election_and_reaches_a_node_with_a_new_disk() {
     deployer.deploy("app-0", &saying("first")).await;
     let mut client = connect(&cluster, leader, "/app-0/prod").await.unwrap();
     let term = cluster.await_value(leader, "posthorn_raft_term", |term| term > 0.0).await;
+    let began = Instant::now();
     for (word, routes) in [("a", 2), ("b", 2), ("c", 2), ("d", 300)] {
         let mut api = with_routes(word, routes);
         api["description"] = "x".repeat(261_000 - api.to_string().len()).into();
@@ -112,7 +115,13 @@ async fn a_full_store_causes_no_election_and_reaches_a_node_with_a_new_disk() {
 
     cluster.stop(follower).await;
     std::fs::remove_dir_all(cluster.data_dir(follower)).unwrap();
-    cluster.bring_up([follower]).await;
+    cluster.spawn(follower).await;
+    // The node compiles all APIs again. On any machine, that is less work than their deployments were.
+    let deadline = Instant::now() + began.elapsed();
+    while !matches!(cluster.get(follower, "/readyz").await, Some((200, _))) {
+        assert!(Instant::now() < deadline, "catching up takes longer than all deployments");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
     assert_eq!(ask(&cluster, follower, "/app-99/prod").await, "d");
     cluster.await_value(follower, "posthorn_snapshots_received_total", |count| count >= 1.0).await;
     deployer.send(stored("app-99", 1, "prod")).await.unwrap();
