@@ -1,9 +1,11 @@
 //! Builds the programs that contain a bug or its test, and runs them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use nix::sys::signal::Signal;
 use posthorn_chaos::mutants::{Mutant, Test};
 use serde_json::Value;
 
@@ -13,6 +15,8 @@ use crate::tree::Tree;
 const TIME_MAX_S: &str = "900";
 /// The exit code of `timeout` after that time.
 const TIMED_OUT: i32 = 124;
+/// The simulation runs only when a processor is free, so its limit is in processor time. It then gets `SIGXCPU`.
+const SIMULATION_CPU_MAX_S: u32 = 3600;
 pub const CORE: &str = "broker/core";
 
 /// A test, and the program that must be built with the bug.
@@ -141,6 +145,8 @@ impl Originals {
         command.arg(TIME_MAX_S);
         match (check.test, check.program) {
             (Test::Simulation, _) => {
+                command = Command::new("prlimit");
+                command.arg(format!("--cpu={SIMULATION_CPU_MAX_S}:"));
                 // It gives way to the other worker's nodes.
                 command.args(["nice", "-n19"]).arg(built).args(["--nocapture", "seeds", seeds])
             }
@@ -159,6 +165,9 @@ impl Originals {
         }
         if output.status.code() == Some(TIMED_OUT) {
             return Err(format!("the test did not end within {TIME_MAX_S} s"));
+        }
+        if output.status.signal() == Some(Signal::SIGXCPU as i32) {
+            return Err(format!("the test took over {SIMULATION_CPU_MAX_S} s of processor time"));
         }
         let errors = String::from_utf8_lossy(&output.stderr);
         let seed_in = |line: &str| line.split_once("replay: cargo sim ")?.1.parse().ok();
