@@ -214,3 +214,27 @@ impl<T> Flight<T> {
         target.is_some() && self.target == target && self.held.is_none()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{HERE, OTHER};
+
+    #[test]
+    fn a_post_for_a_new_owner_waits_for_the_answers_of_the_former_one() {
+        let id = ConnectionId::from_random([1; 16]);
+        let flights = Flights::default();
+        let Ok((ticket, first)) = flights.enter(id, Some(HERE), 1) else { panic!("it is held") };
+        assert!(matches!(flights.enter(id, Some(OTHER), 2), Err(Hold::First)));
+        assert!(matches!(flights.enter(id, Some(HERE), 3), Err(Hold::Behind)));
+        let next = || flights.next(id, Some(OTHER), |_| true);
+        assert!(matches!(next(), Next::Wait));
+
+        assert!(matches!(flights.on_answer(id, ticket, Answer::Moved, first), Hold::Behind));
+        assert!(flights.resume(id, |_| false, |_| false).is_empty());
+        for expected in 1..=3 {
+            assert!(matches!(next(), Next::Send(_, post) if post == expected));
+        }
+        assert!(matches!(next(), Next::Done));
+    }
+}
