@@ -382,4 +382,15 @@ mod tests {
         copy.on_copied(position);
         assert_eq!(copy.by_topic[&position.topic].position(), Some(position));
     }
+
+    #[test]
+    fn a_client_that_may_have_missed_messages_is_owed_a_reset() {
+        let position = Position { topic: TopicId(1), epoch: 1, offset: 5 };
+        let follow = Follow::new(&Audience::Group("room".into()), Start::After(position), true);
+        let mut follows = Follows::default();
+        follows.by_topic.insert(position.topic, follow);
+        assert_eq!(follows.reset_position(position.topic), None);
+        follows.by_topic.get_mut(&position.topic).unwrap().miss(Position::unknown(position.topic));
+        assert_eq!(follows.reset_position(position.topic), Some(position));
+    }
 }
