@@ -18,13 +18,6 @@ pub(super) const BUGS: &[Mutant] = &[
         caught_by: Test::Simulation,
     },
     Mutant {
-        name: "overtake-posts-in-a-move",
-        file: "broker/core/delivery/src/posts/flights.rs",
-        old: "target.is_some() && self.target == target && self.held.is_none()",
-        new: "target.is_some()",
-        caught_by: Test::Simulation,
-    },
-    Mutant {
         name: "call-as-a-former-owner",
         file: "broker/core/session/src/copies/replication.rs",
         old: "} else if self.protection.is_unnamed()",
@@ -399,13 +392,6 @@ pub(super) const BUGS: &[Mutant] = &[
         file: "broker/core/delivery/src/commands/ending.rs",
         old: "waits.then(||",
         new: "(waits && histories.is_empty()).then(||",
-        caught_by: Test::Simulation,
-    },
-    Mutant {
-        name: "take-an-unknown-debt-for-none",
-        file: "broker/core/session/src/histories/follows.rs",
-        old: "(owed, _) => owed,",
-        new: "(Owed::Unknown, _) => Owed::Nothing,\n(owed, _) => owed,",
         caught_by: Test::Simulation,
     },
     Mutant {

@@ -247,4 +247,18 @@ pub(super) const BUGS: &[Mutant] = &[
         new: "false",
         caught_by: Test::File("cluster", "histories::an_end_a_removal"),
     },
+    Mutant {
+        name: "overtake-posts-in-a-move",
+        file: "broker/core/delivery/src/posts/flights.rs",
+        old: "target.is_some() && self.target == target && self.held.is_none()",
+        new: "target.is_some()",
+        caught_by: Test::File("simulation", "bursts_of_posts"),
+    },
+    Mutant {
+        name: "take-an-unknown-debt-for-none",
+        file: "broker/core/session/src/histories/follows.rs",
+        old: "(owed, _) => owed,",
+        new: "(Owed::Unknown, _) => Owed::Nothing,\n(owed, _) => owed,",
+        caught_by: Test::File("simulation", "a_removal_that_cannot_ask"),
+    },
 ];

@@ -84,6 +84,26 @@ pub(crate) fn user_of(id: ConnectionId) -> Arc<str> {
 }
 
 impl World {
+    /// A cluster without faults, and its only client, which is at machine 0.
+    pub(crate) fn calm_with_client(kind: Kind) -> (World, ConnectionId) {
+        let mut world =
+            (0..).map(|seed| World::new(seed, false)).find(|own| own.is_gentle).expect("a seed");
+        world.calm = true;
+        (0..600).for_each(|_| world.step_nodes());
+        let connect = |_| {
+            let id = Some(ConnectionId::from_random(world.chance.bits()))
+                .filter(|id| Kind::of(*id) == kind)?;
+            let process = world.machines[0].process.as_mut()?;
+            let effects = process.open(id, process.run()?, Handshake::of(id));
+            world.grant(0, effects);
+            (0..100).for_each(|_| world.step());
+            world.clients.contains_key(&id).then_some(id)
+        };
+        // The backend rejects some.
+        let id = (0..40).find_map(connect).expect("a client connects");
+        (world, id)
+    }
+
     /// A client connects to a machine, or one that has a socket there stalls or leaves.
     pub(crate) fn move_clients(&mut self, index: usize) {
         let count = self.clients.keys().filter(|id| !is_visitor(**id)).count();

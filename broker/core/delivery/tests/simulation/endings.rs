@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use posthorn_auth::scope::Scope;
+use posthorn_cluster::assignments::partition_of;
 use posthorn_cluster::directory::VERSION_5;
 use posthorn_types::connection::CloseFrame;
 use posthorn_types::connection::message::Message;
@@ -96,6 +97,18 @@ pub(crate) fn token_of(id: ConnectionId) -> Box<str> {
 }
 
 impl Order {
+    fn new(client: ConnectionId, end: End) -> Order {
+        Order {
+            client,
+            step: Step::Join,
+            end,
+            attempt: None,
+            debt: Debt::None,
+            is_settled: false,
+            last: 0,
+        }
+    }
+
     fn is_unpaid(&self, code: u16) -> bool {
         let is_own = self.end == End::Close && code == CLOSE_CODE;
         !self.is_settled && (self.debt == Debt::AtAnyEnd || self.debt == Debt::AtOwnEnd && is_own)
@@ -125,6 +138,39 @@ fn a_node_that_lacks_a_history_publishes_to_it_from_its_first_moment() {
     assert!(outcomes.iter().all(|reached| reached.position.is_some()), "one has left a hole");
 }
 
+/// In the random scenarios, a node hardly ever loses its links to both copies of a history for long enough.
+#[test]
+fn a_removal_that_cannot_ask_the_history_warns_of_its_last_message() {
+    let (mut world, id) = World::calm_with_client(Kind::Reliable);
+    let reach = |world: &mut World, number: usize, step: Step| {
+        let is_reached = (0..5000).any(|_| {
+            world.step();
+            world.orders[number].step >= step
+        });
+        assert!(is_reached, "order {number} does not reach {step:?}");
+    };
+    let mut cut_off = 0;
+    for (number, end) in [End::RemoveConnection, End::RemoveUser].repeat(4).into_iter().enumerate()
+    {
+        world.orders.push(Order::new(id, end));
+        reach(&mut world, number, Step::Linger);
+        let topic = topic_of(&format!("{PREFIX}{number}"));
+        let assignment = world.truth.assignment(partition_of(topic.id()));
+        let copies = [assignment.primary, assignment.standby];
+        let copies = copies.map(|run| run.expect("there are two copies").node.0 as usize);
+        if !copies.contains(&0) {
+            world.fabric.cuts.extend(copies.map(|from| ((from, 0), Duration::MAX)));
+            cut_off += 1;
+        }
+        reach(&mut world, number, Step::Done);
+        (0..100).for_each(|_| world.step());
+        assert_eq!(world.orders[number].debt, Debt::AtAnyEnd, "order {number}");
+        assert!(world.orders[number].is_settled, "order {number} has ended in silence");
+        world.fabric.cuts.clear();
+    }
+    assert!(cut_off > 1, "the client's node has nearly all histories");
+}
+
 impl World {
     pub(crate) fn turn_orders(&mut self) {
         for number in 0..self.orders.len() {
@@ -143,15 +189,7 @@ impl World {
             1..5 => End::RemoveConnection,
             _ => End::RemoveUser,
         };
-        self.orders.push(Order {
-            client,
-            step: Step::Join,
-            end,
-            attempt: None,
-            debt: Debt::None,
-            is_settled: false,
-            last: 0,
-        });
+        self.orders.push(Order::new(client, end));
     }
 
     fn turn_order(&mut self, number: usize) {

@@ -12,9 +12,9 @@ use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::topic::Audience;
 
 use crate::backends::{Target, What};
+use crate::chance::Chance;
 use crate::clients::{Kind, user_of};
 use crate::coverage::Happened;
-use crate::handshakes::Handshake;
 use crate::host::{Handle, SimulatedHost};
 use crate::tasks::Task;
 use crate::world::World;
@@ -80,23 +80,35 @@ fn a_swap_fails_no_post_and_survives_a_crash_of_either_node_at_each_step() {
     }
 }
 
+/// In the random scenarios, a node hardly ever has two posts in flight for a connection that moves. The client checks the order.
+#[test]
+fn bursts_of_posts_keep_their_order_in_a_swap() {
+    let send = What::Send { progress: Progress::Accepted, expires: false, has_key: false };
+    // A client may have 16 unacknowledged messages.
+    let posts = 15;
+    for seed in 0..10 {
+        let (mut world, id, nodes) = before_swap();
+        world.chance = Chance::new(seed);
+        let has_begun = (0..500).any(|_| {
+            world.step();
+            world.relays[&id].is_swapping()
+        });
+        assert!(has_begun, "seed {seed}");
+        for _ in 0..posts {
+            world.begin(Target::One(id), send.clone());
+            world.step();
+        }
+        (0..300).for_each(|_| world.step());
+        assert_eq!(world.nodes_of(id), Some([nodes[1], nodes[0]]), "seed {seed}");
+        assert!(world.calls.iter().all(|call| call.succeeded_at.is_some()), "seed {seed}");
+        assert_eq!(world.clients[&id].received.len(), posts, "seed {seed}");
+    }
+}
+
 /// A calm cluster with one client, whose socket is at the standby. Also returns the machines of owner and standby.
 fn before_swap() -> (World, ConnectionId, [usize; 2]) {
-    let mut world =
-        (0..).map(|seed| World::new(seed, false)).find(|own| own.is_gentle).expect("a seed");
-    world.calm = true;
-    (0..600).for_each(|_| world.step_nodes());
-    let connect = |_| {
-        let id = Some(ConnectionId::from_random(world.chance.bits()))
-            .filter(|id| Kind::of(*id) == Kind::TwoCopies)?;
-        let process = world.machines[0].process.as_mut()?;
-        let effects = process.open(id, process.run()?, Handshake::of(id));
-        world.grant(0, effects);
-        (0..100).for_each(|_| world.step());
-        Some((id, world.nodes_of(id)?))
-    };
-    // The backend rejects some.
-    let (id, nodes) = (0..20).find_map(connect).expect("a client has two copies");
+    let (mut world, id) = World::calm_with_client(Kind::TwoCopies);
+    let nodes = world.nodes_of(id).expect("the client has two copies");
     world.relay_through(id, nodes[1]);
     (world, id, nodes)
 }
