@@ -35,6 +35,8 @@ impl Callgrind {
         let wrapper = vec![
             "valgrind".to_owned(),
             "--quiet".to_owned(),
+            // Otherwise a thread that spins in sled can starve the one that it waits for.
+            "--fair-sched=yes".to_owned(),
             "--tool=callgrind".to_owned(),
             "--instr-atstart=no".to_owned(),
             format!("--callgrind-out-file={}/%p", self.0.path().display()),

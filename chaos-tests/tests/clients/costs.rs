@@ -184,9 +184,17 @@ impl Counter {
 
     fn command(&self) -> Vec<String> {
         let output = format!("--callgrind-out-file={}", self.output.display());
-        ["valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no", &output]
-            .map(str::to_owned)
-            .into()
+        // Valgrind runs one thread at a time. Without fair turns, one that spins in sled can starve the one that it waits for.
+        [
+            "valgrind",
+            "--quiet",
+            "--fair-sched=yes",
+            "--tool=callgrind",
+            "--instr-atstart=no",
+            &output,
+        ]
+        .map(str::to_owned)
+        .into()
     }
 
     async fn measure_timers(&self, cluster: &Cluster) {
