@@ -96,7 +96,7 @@ async fn end(State(observer): State<Arc<Observer>>) {
 async fn report(State(observer): State<Arc<Observer>>) -> (StatusCode, String) {
     let records = observer.history.records();
     let observed = Observed::of(&records);
-    let violations = oracle::check(&records, End::InPeace);
+    let violations = tokio::task::block_in_place(|| oracle::check(&records, End::InPeace));
     let lost = oracle::lost(&records, 0);
     let early = observed.gone_too_early().len();
     let began_at = observer.began_at.get().copied().unwrap_or_default();

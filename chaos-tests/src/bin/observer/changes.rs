@@ -18,6 +18,7 @@ use posthorn_chaos::members::{self, Members};
 use posthorn_chaos::oracle::{self, End};
 use posthorn_chaos::recorder::Recorder;
 use serde::Deserialize;
+use tokio::task::block_in_place;
 
 use crate::{DELIVERY_MAX, listeners, variable};
 
@@ -85,9 +86,10 @@ async fn report(
     let until = observer.history.now().saturating_sub(DELIVERY_MAX.as_micros() as u64);
     let since = std::mem::replace(&mut *observer.reported_until.lock(), until);
     let is_planned = change == Change::Planned;
-    let seen = Seen::of(&records, since..until);
-    let mut faults: Vec<_> =
-        oracle::check(&records, End::Midway).iter().map(ToString::to_string).collect();
+    // A long history takes seconds. If that blocked the runtime, the clients would give up their silent sockets.
+    let seen = block_in_place(|| Seen::of(&records, since..until));
+    let violations = block_in_place(|| oracle::check(&records, End::Midway));
+    let mut faults: Vec<_> = violations.iter().map(ToString::to_string).collect();
     faults.extend(observer.load.lock().take_panics());
     if is_planned && seen.lost > 0 {
         faults.push(format!("{} accepted messages were lost", seen.lost));
