@@ -22,7 +22,10 @@ export function seeded(seed) {
 /** Waits until `read` returns `expected`. */
 export async function until(read, expected = true) {
   const end = performance.now() + PATIENCE_MS;
-  while (!isDeepStrictEqual(await read(), expected) && performance.now() < end) await sleep(10);
+  while (performance.now() < end) {
+    if (isDeepStrictEqual(await read(), expected)) return;
+    await sleep(10);
+  }
   assert.deepEqual(await read(), expected, expected === true ? `timed out: ${read}` : undefined);
 }
 
