@@ -157,7 +157,7 @@ pub struct EdgeSettings {
     /// A connection without messages in either direction is closed with 1001 after this time. By default, this and
     /// `lifetime_s` do not apply to hubs and to server-sent events.
     pub idle_timeout_s: Limit<Seconds>,
-    /// Maximum lifetime of a connection, even if it is busy. Then it is closed with 1001.
+    /// Maximum lifetime of a connection. Then it is closed with 1001, within `finish_timeout_s`.
     pub lifetime_s: Limit<Seconds>,
     /// Each lifetime is shortened by a random amount of up to this percentage (at most 90), so that clients that
     /// connected together do not disconnect together.
@@ -168,13 +168,17 @@ pub struct EdgeSettings {
     pub ping_interval_s: Limit<Seconds>,
     /// A client that sends nothing for this long after a Ping is disconnected (1006).
     pub pong_timeout_s: Seconds,
+    /// How long a close for a drain, for balancing, or at the end of the lifetime or idle timeout
+    /// waits for the backend to handle the client's messages. It should exceed the timeouts of your
+    /// integrations. See [the end of a connection](guarantees.md#the-end-of-a-connection).
+    pub finish_timeout_s: Seconds,
     /// How long a client may take to read its last messages, and to answer the Close frame.
     pub close_timeout_ms: Millis,
-    /// Maximum number of a client's messages in flight to the backend, including queued messages. At the limit, the
-    /// node applies backpressure: it stops reading the client's socket. At least 1.
+    /// Maximum number of a client's messages in flight to the backend, including queued messages. Further
+    /// messages wait until there is room. At least 1.
     pub messages_in_flight_max: u32,
-    /// Maximum total size of a client's messages in flight. At the limit, the node stops reading the client's socket.
-    /// At least 1.
+    /// Maximum total size of a client's messages that are in flight or wait. At the limit, the node
+    /// applies backpressure: it stops reading the client's socket. At least 1.
     pub messages_in_flight_bytes_max: u32,
     /// Maximum number of bytes queued for one client. A post that would exceed it is rejected.
     pub outbox_bytes_max: u32,
@@ -406,6 +410,7 @@ impl Default for EdgeSettings {
             lifetime_jitter_percent: 10,
             ping_interval_s: Limit(Some(Seconds::new(25))),
             pong_timeout_s: Seconds::new(20),
+            finish_timeout_s: Seconds::new(30),
             close_timeout_ms: Millis::new(5000),
             messages_in_flight_max: 16,
             messages_in_flight_bytes_max: 256 * 1024,

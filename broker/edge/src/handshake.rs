@@ -473,7 +473,8 @@ where
             Action::Retire { disconnect } => self.guard.retire(disconnect),
             // These actions occur only after the handshake.
             Action::Upgrade
-            | Action::Dispatch
+            | Action::Discard(_)
+            | Action::EndOutput
             | Action::Ping
             | Action::SendClose(_)
             | Action::Suspend

@@ -24,6 +24,7 @@ impl KindLimits {
                 idle_max: settings.idle_timeout_s.0.map(|idle| idle.0),
                 ping_interval: settings.ping_interval_s.0.map(|interval| interval.0),
                 pong_max: settings.pong_timeout_s.0,
+                finishing_max: settings.finish_timeout_s.0,
                 closing_max: settings.close_timeout_ms.0,
                 absence_max: settings.recovery_timeout_s.0,
                 in_flight_max: Volume {

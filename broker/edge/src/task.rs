@@ -10,7 +10,7 @@ use posthorn_base::clock::epoch_ms_coarse;
 use posthorn_engine::sessions::tail::{MessagePreview, TailEventKind};
 use posthorn_session::{Session, Work};
 use posthorn_types::connection::frames::Incoming;
-use posthorn_types::connection::message::{Message, Splice, Volume};
+use posthorn_types::connection::message::{Message, Splice};
 use posthorn_types::connection::outbox::Position;
 use posthorn_types::connection::{Action, CloseCause, CloseFrame};
 use tokio::time::Sleep;
@@ -38,12 +38,29 @@ pub(super) struct Task<T> {
     close_frame: Option<Arc<CloseFrame>>,
     /// The client violated the protocol or a limit: no more frames are read.
     is_faulty: bool,
+    output: OutputState,
     /// Messages read since something was written.
     read_together: u8,
     /// A message was sent or received since the task last waited.
     was_active: bool,
     /// The task has paused its input, and has not read the socket empty since.
     is_behind_input: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OutputState {
+    Open,
+    /// The last queued bytes are being written.
+    Ending,
+    Ended,
+}
+
+/// What the task has just handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Event {
+    /// A message of the client, which may have been expensive.
+    Message,
+    Other,
 }
 
 /// Measures the rate of a client's control frames.
@@ -64,6 +81,7 @@ impl<T: Transport> Task<T> {
             timer: None,
             close_frame: None,
             is_faulty: false,
+            output: OutputState::Open,
             read_together: 0,
             was_active: false,
             is_behind_input: false,
@@ -81,40 +99,38 @@ impl<T: Transport> Task<T> {
     pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         self.guard.handle.attachment.waker.register(cx);
         let mut now = Instant::now();
-        // The message that the state machine is about to dispatch.
-        let mut received: Option<Message> = None;
         let (began, mut messages) = (now, 0_u32);
         loop {
             while let Some(action) = self.guard.machine.poll_action() {
                 match action {
                     Action::Drop => return Poll::Ready(false),
                     Action::Suspend => return Poll::Ready(true),
-                    Action::Dispatch => {
-                        if let Some(message) = received.take() {
-                            self.on_active();
-                            self.guard.count_message();
-                            self.guard.handle.meter.on_received(message.payload.len());
-                            self.guard.handle.attachment.waker.set_busy(true);
-                            self.guard.gateway.clients.dispatch(&self.guard.handle, message);
-                        }
-                    }
                     action => self.perform(action),
                 }
             }
             // Most turns have one message, and need not read the clock again.
             let event = if messages > 1 && began.elapsed() > TURN_MAX {
+                // The task of a client that never pauses does not get to its timer.
+                self.guard.handle_timeout(now);
                 // Unlike a plain wake-up, this lets the runtime look at sockets and timers first.
-                std::pin::pin!(tokio::task::yield_now()).poll(cx).map(|()| None)
+                std::pin::pin!(tokio::task::yield_now()).poll(cx).map(|()| Event::Other)
             } else {
                 self.poll_event(cx, &mut now)
             };
-            let Poll::Ready(message) = event else {
+            let Poll::Ready(event) = event else {
                 self.was_active = false;
                 return Poll::Pending;
             };
-            messages += u32::from(message.is_some());
-            received = message;
+            messages += u32::from(event == Event::Message);
         }
+    }
+
+    fn dispatch(&mut self, message: Message) {
+        self.on_active();
+        self.guard.count_message();
+        self.guard.handle.meter.on_received(message.payload.len());
+        self.guard.handle.attachment.waker.set_busy(true);
+        self.guard.gateway.clients.dispatch(&self.guard.handle, message);
     }
 
     /// Notes the time before anybody can see the message, once in a turn.
@@ -135,8 +151,7 @@ impl<T: Transport> Task<T> {
 
     /// `None` while the connection is closing, or does not read.
     pub(super) fn open_socket(&self) -> Option<&T> {
-        (self.guard.machine.close_cause().is_none() && !self.is_behind_input)
-            .then_some(&self.socket)
+        (self.guard.machine.is_movable() && !self.is_behind_input).then_some(&self.socket)
     }
 
     /// Another node has the connection, and continues with this socket.
@@ -145,37 +160,45 @@ impl<T: Transport> Task<T> {
         self.socket
     }
 
-    /// Waits for the next event and handles it. Returns the client's message, if it is one.
-    fn poll_event(&mut self, cx: &mut Context<'_>, now: &mut Instant) -> Poll<Option<Message>> {
+    /// Waits for the next event and handles it.
+    fn poll_event(&mut self, cx: &mut Context<'_>, now: &mut Instant) -> Poll<Event> {
+        let ConnectionGuard { machine, gateway, .. } = &mut self.guard;
+        if let Some(message) = machine.poll_message(*now, || gateway.lease().is_paused()) {
+            self.dispatch(message);
+            return Poll::Ready(Event::Message);
+        }
         let mut has_written = false;
-        if self.socket.is_flushed() {
+        if self.output != OutputState::Open {
+            if self.output == OutputState::Ending && self.socket.poll_shutdown(cx).is_ready() {
+                self.output = OutputState::Ended;
+            }
+        } else if self.socket.is_flushed() {
             if let Some(result) = self.read_buffered() {
                 return Poll::Ready(self.on_read(*now, result));
             }
         } else if let Poll::Ready(result) = self.socket.poll_flush(cx) {
-            if let Err(cause) = result {
-                self.end(*now, cause);
-                return Poll::Ready(None);
+            if result.is_err() {
+                self.guard.machine.on_output_failed(*now);
+                return Poll::Ready(Event::Other);
             }
             has_written = true;
         } else {
             self.socket.on_blocked(self.guard.handle.budget());
         }
         // Taken even while the client does not read, because the node may now read its socket again, or close it.
-        let is_flushed = self.socket.is_flushed();
+        let is_flushed = self.socket.is_flushed() && self.output == OutputState::Open;
         let bytes_max = if is_flushed { BATCH_BYTES_MAX } else { 0 };
         let handle = &self.guard.handle;
         handle.attachment.waker.set_busy(false);
         let work = handle.with(|session, out| {
-            session
-                .set_listening(*now, !self.is_behind_input && self.guard.machine.wants_messages());
+            session.set_listening(*now, !self.is_behind_input && self.guard.machine.has_room());
             session.take_work(*now, has_written, bytes_max, out)
         });
         if let Some(work) = work {
             self.on_work(*now, work);
         } else if handle.attachment.has_recovery_request() {
             // The client has noticed before this node that the socket is lost.
-            self.end(*now, CloseCause::Lost);
+            self.guard.machine.on_ended(*now, CloseCause::Lost);
         } else if is_flushed && let Some(frame) = self.due_close_frame() {
             self.send_close_frame(&frame);
         } else if is_flushed && self.is_faulty {
@@ -185,15 +208,12 @@ impl<T: Transport> Task<T> {
         } else {
             return self.poll_client(cx, now);
         }
-        Poll::Ready(None)
+        Poll::Ready(Event::Other)
     }
 
     /// Waits until the client sends something, or too long.
-    fn poll_client(&mut self, cx: &mut Context<'_>, now: &mut Instant) -> Poll<Option<Message>> {
-        let ConnectionGuard { machine, gateway, .. } = &self.guard;
-        let reads =
-            machine.wants_messages() || machine.may_read_ahead() && gateway.lease().is_paused();
-        if !reads || self.is_faulty {
+    fn poll_client(&mut self, cx: &mut Context<'_>, now: &mut Instant) -> Poll<Event> {
+        if !self.guard.machine.wants_input() || self.is_faulty {
             self.socket.pause_input();
             self.control_frames.on_pause();
             self.is_behind_input = true;
@@ -202,18 +222,25 @@ impl<T: Transport> Task<T> {
         } else {
             self.control_frames.on_all_read();
             self.is_behind_input = false;
+            // Without a budget, a socket that has more input also makes the task wait.
+            if self.socket.input_due().is_none() && tokio::task::coop::has_budget_remaining() {
+                self.guard.machine.on_all_read(*now);
+            }
+            if self.guard.machine.has_actions() {
+                return Poll::Ready(Event::Other);
+            }
         }
         self.poll_timer(cx).map(|()| {
             *now = Instant::now();
             self.on_timeout(*now);
-            None
+            Event::Other
         })
     }
 
     /// Returns a message that has arrived together with the last one, so that the replies are written together.
     fn read_buffered(&mut self) -> Option<Input> {
         let may_read = self.read_together < READ_TOGETHER_MAX
-            && self.guard.machine.wants_messages()
+            && self.guard.machine.has_room()
             && self.close_frame.is_none()
             && !self.is_faulty;
         let received = may_read.then(|| self.socket.buffered_input()).flatten();
@@ -242,12 +269,13 @@ impl<T: Transport> Task<T> {
         timer.as_mut().poll(cx)
     }
 
-    /// Returns the client's message, if it is one.
-    fn on_read(&mut self, now: Instant, read: Input) -> Option<Message> {
+    fn on_read(&mut self, now: Instant, read: Input) -> Event {
         match read {
             Ok(Incoming::Message(message)) => {
-                self.guard.machine.on_message(now, Volume::of(&message));
-                return Some(message);
+                if let Some(message) = self.guard.machine.on_message(now, message) {
+                    self.dispatch(message);
+                }
+                return Event::Message;
             }
             Ok(Incoming::Ping(_)) => {
                 self.guard.handle.attachment.tails.show(|_| TailEventKind::PingReceived);
@@ -271,11 +299,11 @@ impl<T: Transport> Task<T> {
                     .attachment
                     .tails
                     .show(|_| TailEventKind::CloseReceived(frame.clone()));
-                self.guard.machine.on_ended(now, CloseCause::ByClient(frame.map(Arc::new)));
+                self.end(now, CloseCause::ByClient(frame.map(Arc::new)));
             }
             Err(cause) => self.end(now, cause),
         }
-        None
+        Event::Other
     }
 
     fn on_timeout(&mut self, now: Instant) {
@@ -296,36 +324,13 @@ impl<T: Transport> Task<T> {
         }
     }
 
-    /// Sends a Close frame if the client violated the protocol or a limit. Otherwise, the
-    /// connection has ended already.
+    /// Ends the input. A client that has violated the protocol or a limit first gets a Close frame.
     fn end(&mut self, now: Instant, cause: CloseCause) {
-        match cause {
-            CloseCause::ProtocolError
-            | CloseCause::NotUtf8
-            | CloseCause::MessageTooBig
-            | CloseCause::TooManyFragments
-            | CloseCause::Unfinished
-            | CloseCause::TooManyControlFrames => {
-                self.is_faulty = true;
-                self.guard.machine.close(now, cause);
-            }
-            CloseCause::ByClient(_)
-            | CloseCause::ByBackend(_)
-            | CloseCause::Idle
-            | CloseCause::Lifetime
-            | CloseCause::Unresponsive
-            | CloseCause::TooSlow
-            | CloseCause::Lost
-            | CloseCause::BinaryRefused
-            | CloseCause::InvalidFrame(_)
-            | CloseCause::Throttled
-            | CloseCause::Expired
-            | CloseCause::Unacknowledged
-            | CloseCause::Drained(_)
-            | CloseCause::Shed(_)
-            | CloseCause::CutOff
-            | CloseCause::Fenced
-            | CloseCause::Moved => self.guard.machine.on_ended(now, cause),
+        if cause.is_fault_of_frames() && self.output == OutputState::Open {
+            self.is_faulty = true;
+            self.guard.machine.close(now, cause);
+        } else {
+            self.guard.machine.on_input_ended(now, cause);
         }
     }
 
@@ -369,12 +374,33 @@ impl<T: Transport> Task<T> {
                 }
                 self.close_frame = Some(frame);
             }
+            Action::EndOutput => self.end_output(),
+            Action::Discard(discarded) => {
+                self.guard.gateway.clients.discard(&self.guard.handle, &discarded);
+            }
             Action::Retire { disconnect } => self.guard.retire(disconnect),
             Action::Forget => self.guard.forget(),
             // These actions occur only during the handshake.
             Action::Register | Action::CallConnect | Action::Upgrade | Action::Refuse { .. } => (),
             // `poll_end` performs these.
-            Action::Dispatch | Action::Drop | Action::Suspend => (),
+            Action::Drop | Action::Suspend => (),
+        }
+    }
+
+    fn end_output(&mut self) {
+        if self.output != OutputState::Open {
+            return;
+        }
+        let now = Instant::now();
+        self.output = OutputState::Ending;
+        self.close_frame = None;
+        if self.guard.machine.may_return() {
+            self.guard.suspend();
+        } else {
+            self.guard.handle.with(|session, out| session.end_output(now, out));
+        }
+        if self.is_faulty {
+            self.end(now, CloseCause::Lost);
         }
     }
 

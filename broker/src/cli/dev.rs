@@ -32,7 +32,7 @@ use crate::cli::{DevArguments, Exit, front, init, print};
 const CLUSTER: &str = "dev";
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Longer than a node needs to shut down.
+/// Longer than a node needs to shut down, unless it waits for a backend.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 /// The file with the access key of connection strings.
 const HUB_KEY: &str = "hub.key";

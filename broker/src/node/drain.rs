@@ -45,7 +45,11 @@ impl<'a> Shell<'a> {
 
     /// Closes all connections of a node that cannot continue. Those that do not close in time are aborted.
     pub(super) async fn close_all(&self) {
-        let left = self.gateway.clients.close_all_within(CLOSE_GRACE, &self.cause).await;
+        let clients = &self.gateway.clients;
+        clients.close_all_within(CLOSE_GRACE, &self.cause).await;
+        clients.stop_calls();
+        // Unlike a drain, this cause does not wait for a client's calls.
+        let left = clients.close_all_within(CLOSE_GRACE / 2, &CloseCause::CutOff).await;
         if left > 0 {
             warn!(left, "clients did not close in time");
         }
@@ -69,6 +73,10 @@ impl<'a> Shell<'a> {
                         }
                     }
                     Action::CloseRest => self.gateway.clients.close_all(&self.cause).await,
+                    Action::StopCalls => {
+                        self.gateway.clients.stop_calls();
+                        warn!("the drain has reached its deadline: no further calls begin");
+                    }
                     Action::Leave => return self.on_leave(left),
                 }
             }
@@ -84,6 +92,7 @@ impl<'a> Shell<'a> {
             grace: drain.grace_s.0,
             window: drain.window(self.gateway.connections().max(self.gateway.copies())),
             straggling_max: edge.close_timeout_ms.0 + CLOSE_GRACE,
+            finishing_max: edge.finish_timeout_s.0,
             settling_max: drain.disconnect_timeout_s.0,
         }
     }
@@ -94,14 +103,24 @@ impl<'a> Shell<'a> {
     }
 
     fn left(&self) -> Left {
-        let mut left = Left { connections: 0, unsettled: 0, moving: 0, room: usize::MAX };
+        let may_call = self.consensus.may_act().is_some();
+        let mut left = Left {
+            connections: 0,
+            finishing: 0,
+            may_call,
+            unsettled: 0,
+            moving: 0,
+            room: usize::MAX,
+        };
         if !self.gateway.draining().ends_cluster() {
             left.unsettled =
                 self.gateway.hand_over_histories() + self.consensus.registrar().backlog();
             left.moving = self.gateway.hand_over_copies();
             left.room = self.gateway.room_at_successors();
         }
+        // A connection passes through these counts in this order, so none is missed.
         left.connections = self.gateway.connections();
+        left.finishing = self.gateway.clients.finishing();
         left.unsettled += self.gateway.disconnects_under_way();
         left
     }
@@ -131,10 +150,11 @@ impl<'a> Shell<'a> {
     }
 
     fn on_leave(&self, left: Left) {
-        let Left { connections, unsettled, .. } = left;
-        if connections + unsettled > 0 {
+        let Left { connections, finishing, unsettled, .. } = left;
+        if connections + finishing + unsettled > 0 {
             warn!(
                 connections,
+                finishing,
                 unsettled,
                 "left the cluster before the drain was complete: other nodes make the remaining $disconnect calls"
             );

@@ -40,9 +40,9 @@ pub(super) const BUGS: &[Mutant] = &[
     },
     Mutant {
         name: "each-ping-moves-the-deadline",
-        file: "broker/core/types/src/connection/mod.rs",
-        old: "open.unanswered_since.get_or_insert(now);",
-        new: "open.unanswered_since = Some(now);",
+        file: "broker/core/types/src/connection/open.rs",
+        old: "self.unanswered_since.get_or_insert(now);",
+        new: "self.unanswered_since = Some(now);",
         caught_by: Test::Unit("the_first_unanswered_ping_sets_the_deadline"),
     },
     Mutant {

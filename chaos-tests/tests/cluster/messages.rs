@@ -1,12 +1,14 @@
 //! Messages of one client: their order at the backend, the errors that the client gets, and that it
 //! stays connected meanwhile.
 
+mod endings;
+
 use axum::Router;
 use axum::extract::State;
 use axum::routing::post;
 use futures_util::StreamExt as _;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::cluster::{Cluster, ClusterBuilder};
 use posthorn_chaos::raw::{self, next_frame};
 use posthorn_chaos::server::Serving;
 use posthorn_chaos::within;
@@ -47,6 +49,10 @@ impl Backend {
 
     /// One node that calls this backend, with additional routes and settings of the edge.
     async fn cluster(&self, routes: &str, edge: &str) -> Cluster {
+        self.builder(routes, edge).start().await
+    }
+
+    fn builder(&self, routes: &str, edge: &str) -> ClusterBuilder {
         let apis = format!(
             "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    routes:\n      \
              say: {{ target: integrations/backend, route_response_selection_expression: $default }}\n\
@@ -57,8 +63,9 @@ impl Backend {
              stages: {{ dev: {{}} }}\n",
             self.serving.url()
         );
-        let settings = format!("edge: {{ listen: \"{{ip}}:0\"{edge} }}");
-        Cluster::of(1).apis(apis).settings(settings).start().await
+        let drain = "drain: { grace_s: 0, window_s: 0, disconnect_timeout_s: 1 }";
+        let settings = format!("edge: {{ listen: \"{{ip}}:0\"{edge} }}\n{drain}");
+        Cluster::of(1).apis(apis).settings(settings)
     }
 }
 
@@ -118,7 +125,7 @@ async fn messages_are_handled_in_order_except_on_concurrent_routes() {
 async fn a_client_with_a_slow_backend_is_not_closed_as_unresponsive() {
     let mut backend = Backend::start().await;
     // With one message in flight, the node does not read the client's socket, so it does not see Pongs.
-    let edge = ", messages_in_flight_max: 1, ping_interval_s: 1, pong_timeout_s: 1";
+    let edge = ", messages_in_flight_bytes_max: 1, ping_interval_s: 1, pong_timeout_s: 1";
     let cluster = backend.cluster("", edge).await;
     let mut client = cluster.client(0).await;
     client.send(&say("one")).await;

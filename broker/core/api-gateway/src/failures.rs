@@ -91,6 +91,8 @@ pub enum FailureReason {
     TooManyBans,
     /// There is no link to another cell, or a call to it was not sent or not answered.
     CellUnreachable,
+    /// A client's message reached no backend, because its connection or this node has ended.
+    Dropped,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

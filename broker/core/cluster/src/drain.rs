@@ -12,12 +12,15 @@
 //!   reconnect to the other nodes.
 //! * The slots wait while the other nodes have no room. So the window is the least time that the closes take.
 //! * Only a lack of progress ends a wait: the drain goes on for as long as connections keep leaving.
+//! * After the last slot, clients get one `finishing_max` until their Close frames, and one for
+//!   their remaining messages. Then no call begins any more, and those that run get a third.
 //! * The drain never waits without need: it skips the window if there are no clients or copies, and the last phase if no
 //!   `$disconnect` call is left.
 //!
 //! The input is [`Drain::handle_timeout`]. Outputs are [`Drain::poll_action`] and [`Drain::poll_timeout`].
 
 use std::collections::VecDeque;
+use std::mem;
 use std::time::{Duration, Instant};
 
 /// Minimum rate at which clients are disconnected, even if the window would allow a lower one.
@@ -27,6 +30,8 @@ const LATE_MAX: Duration = Duration::from_millis(100);
 
 /// If the other nodes have no room for this long, they cannot take any connection. Then the drain stops waiting for room.
 const STALL_MAX: Duration = Duration::from_secs(20);
+/// Calls stop at least this long before the drain gives up, so that clients learn of their errors.
+const REPORT_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct Drain {
@@ -44,6 +49,8 @@ pub struct Pace {
     pub window: Duration,
     /// Maximum time to wait for remaining clients after the last one was asked to disconnect, or has left.
     pub straggling_max: Duration,
+    /// How long a connection waits for its calls before it closes.
+    pub finishing_max: Duration,
     /// Maximum time to wait for `$disconnect` calls once no client is connected.
     pub settling_max: Duration,
 }
@@ -52,6 +59,10 @@ pub struct Pace {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Left {
     pub connections: usize,
+    /// Connections that have ended, and whose last messages are in flight.
+    pub finishing: usize,
+    /// Whether the node can call backends. A paused node makes no progress.
+    pub may_call: bool,
     /// `$disconnect` calls in progress, and changes not yet committed to the directory.
     pub unsettled: usize,
     /// Other nodes that are moving their copies away from this one, and connections that wait for a standby. They have the whole
@@ -82,6 +93,8 @@ pub enum Action {
     Close { count: u64 },
     /// Start to close all remaining connections.
     CloseRest,
+    /// Reject the messages whose calls have not begun.
+    StopCalls,
     /// Stop serving, and leave the directory.
     Leave,
 }
@@ -113,6 +126,7 @@ struct Closing {
     room_at: Instant,
     /// Set while slots wait for room: when they stop doing that.
     held_until: Option<Instant>,
+    has_stopped_calls: bool,
 }
 
 impl Drain {
@@ -132,10 +146,14 @@ impl Drain {
 
     /// The latest time at which the run leaves, unless it has to wait for other nodes or clients that make progress.
     pub fn ends_by(&self) -> Instant {
-        let Pace { grace: _, window, straggling_max, settling_max } = self.pace;
+        let Pace { grace: _, window, straggling_max, finishing_max, settling_max } = self.pace;
         match &self.state {
-            State::Announced { until } => *until + window + straggling_max + settling_max,
-            State::Closing(closing) => closing.until + settling_max,
+            State::Announced { until } => {
+                *until + window + 3 * finishing_max + straggling_max + settling_max
+            }
+            State::Closing(closing) => {
+                closing.until.max(closing.calls_end(self.pace)) + settling_max
+            }
             State::Settling { until, .. } => *until,
             State::Leaving { at } => *at,
         }
@@ -156,8 +174,9 @@ impl Drain {
                 let soon = closing.until_moved.min(now + self.pace.straggling_max);
                 closing.until = closing.until.max(soon);
             }
+            self.actions.extend(closing.await_calls(now, left, self.pace));
             let is_late = closing.until <= now && closing.held_until.is_none();
-            if left.connections + left.moving == 0 || is_late {
+            if left.connections + left.finishing + left.moving == 0 || is_late {
                 let (until, stragglers) = (now + self.pace.settling_max, left.connections);
                 self.state = State::Settling { until, stragglers };
             } else {
@@ -205,6 +224,7 @@ impl Closing {
             connections: clients as usize,
             room_at: now,
             held_until: None,
+            has_stopped_calls: false,
         }
     }
 
@@ -214,6 +234,24 @@ impl Closing {
             self.connections = connections;
             self.until = self.until.max(now + straggling_max);
         }
+    }
+
+    fn await_calls(&mut self, now: Instant, left: Left, pace: Pace) -> Option<Action> {
+        if left.connections + left.finishing == 0 {
+            return None;
+        }
+        if left.may_call {
+            self.until = self.until.max(self.calls_end(pace).min(now + pace.straggling_max));
+        }
+        let is_due = self.slots_left == 0
+            && (self.slot_at + 2 * pace.finishing_max <= now || self.until <= now + REPORT_TIME);
+        (is_due && !mem::replace(&mut self.has_stopped_calls, true)).then_some(Action::StopCalls)
+    }
+
+    /// When the drain stops waiting for the calls that run.
+    fn calls_end(&self, pace: Pace) -> Instant {
+        let window_end = self.slot_at + self.slot * self.slots_left as u32;
+        window_end + 3 * pace.finishing_max + pace.straggling_max
     }
 
     fn due(&mut self, now: Instant, room: usize, chance: u64) -> Option<Action> {
@@ -255,6 +293,7 @@ mod tests {
         grace: Duration::from_secs(5),
         window: Duration::from_secs(30),
         straggling_max: Duration::from_secs(7),
+        finishing_max: Duration::from_secs(30),
         settling_max: Duration::from_secs(10),
     };
 
@@ -382,12 +421,29 @@ mod tests {
         );
         let until = drain.poll_timeout().unwrap();
         assert_eq!(until, asked + PACE.straggling_max);
-        assert_eq!(drain.ends_by(), until + PACE.settling_max);
-        assert_eq!(step(&mut drain, until, left(2, 2)), []);
+        assert_eq!(drain.ends_by(), until + 3 * PACE.finishing_max + PACE.settling_max);
+        assert_eq!(step(&mut drain, until, left(2, 2)), [Action::StopCalls]);
         assert_eq!(drain.phase(), Phase::Settling);
         let until = drain.poll_timeout().unwrap();
         assert_eq!(step(&mut drain, until - Duration::from_millis(1), left(2, 2)), []);
         assert_eq!(step(&mut drain, until, left(2, 2)), [Action::Leave]);
+    }
+
+    #[test]
+    fn calls_stop_in_time_for_the_running_ones_to_end() {
+        for (connections, finishing, may_call, expected_s) in
+            [(1, 0, true, [61, 98]), (0, 1, true, [61, 98]), (1, 0, false, [7, 8])]
+        {
+            let start = Instant::now();
+            let mut drain = closing(start, 1);
+            let busy = Left { finishing, may_call, ..left(connections, 0) };
+            step(&mut drain, start + Duration::from_millis(100), busy);
+            let seconds = (1..200).filter(|second| {
+                let actions = step(&mut drain, start + Duration::from_secs(*second), busy);
+                actions.contains(&Action::StopCalls) || actions.contains(&Action::Leave)
+            });
+            assert_eq!(seconds.collect::<Vec<_>>(), expected_s, "{busy:?}");
+        }
     }
 
     #[test]
@@ -462,7 +518,7 @@ mod tests {
                         here -= count as usize;
                     }
                     Action::Leave => return (closes, now - start),
-                    Action::Refuse | Action::CloseRest => panic!("{action:?}"),
+                    Action::Refuse | Action::CloseRest | Action::StopCalls => panic!("{action:?}"),
                 }
             }
             now += between_looks;
@@ -483,6 +539,6 @@ mod tests {
     }
 
     fn left(connections: usize, unsettled: usize) -> Left {
-        Left { connections, unsettled, moving: 0, room: usize::MAX }
+        Left { connections, finishing: 0, may_call: false, unsettled, moving: 0, room: usize::MAX }
     }
 }

@@ -41,6 +41,19 @@ impl<R> Session<R> {
         self.queues.request_close(cause, out)
     }
 
+    /// For a session that is over, but whose client may still have messages for its backend.
+    pub fn stop_input(&mut self, cause: CloseCause, out: &mut Effects<R>) {
+        if self.is_over() {
+            self.queues.request_close(cause, out);
+        }
+    }
+
+    /// The client has left for good. Its last messages may still be dispatched.
+    pub fn end_output(&mut self, now: Instant, out: &mut Effects<R>) {
+        self.queues.is_shut = true;
+        if self.is_reliable() { self.suspend(now, out) } else { self.end(out) }
+    }
+
     pub fn close_for_gap(&mut self, now: Instant, out: &mut Effects<R>) {
         self.profile.follows_mut().closing = Closing::Missed;
         self.close(now, CloseCause::ByBackend(CloseFrame::missed_messages()), out);

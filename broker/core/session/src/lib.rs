@@ -274,8 +274,8 @@ impl<R> Session<R> {
 
     // ---- for the connection's task ----
 
-    /// Takes all work, with messages of about `bytes_max` in total. The request to close follows the last message, unless
-    /// `bytes_max` is 0. `has_written` tells that all messages taken so far were written to the socket.
+    /// Takes all work, with messages of about `bytes_max` in total.
+    /// `has_written` tells that all messages taken so far were written to the socket.
     pub fn take_work(
         &mut self,
         now: Instant,
@@ -325,7 +325,9 @@ impl<R> Session<R> {
         if bytes_max > 0 {
             work.ping = work.ping.or_else(|| self.queues.outbox.poll_ping());
         }
-        if bytes_max == 0 || self.queues.outbox.is_empty() {
+        // Only a client that may return loses its outbox with the close.
+        if bytes_max == 0 || self.queues.outbox.is_empty() || !self.is_reliable() || self.is_over()
+        {
             work.close = self.take_close_request();
         }
         let Work { handled, messages, ping, close, .. } = &work;

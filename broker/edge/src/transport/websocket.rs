@@ -109,7 +109,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> WebSocket<S> {
         match &incoming {
             Some(Incoming::Ping(payload)) => {
                 self.queue_with(|buffer| frames::write_pong(buffer, payload));
-                self.unwritten_pongs += 1;
+                self.unwritten_pongs += u8::from(!self.has_sent_close);
             }
             Some(Incoming::Close(frame)) => self.queue_close(frame.as_ref()),
             Some(Incoming::Message(_) | Incoming::Pong(_)) | None => (),
@@ -198,10 +198,17 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Transport for
         Poll::Ready(Ok(()))
     }
 
+    fn poll_shutdown(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.has_sent_close = true;
+        let _ = ready!(self.poll_flush(cx));
+        Pin::new(&mut self.stream).poll_shutdown(cx).map(drop)
+    }
+
     /// Queues the reply to a Ping or a Close frame.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
-        if self.unwritten_pongs > UNWRITTEN_PONGS_MAX {
-            ready!(self.poll_flush(cx))?;
+        if self.unwritten_pongs > UNWRITTEN_PONGS_MAX && !self.has_sent_close {
+            // The task waits for `poll_flush`.
+            return Poll::Pending;
         }
         if let Some(incoming) = self.read_unread() {
             return Poll::Ready(incoming);
@@ -249,8 +256,7 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Transport for
 
     /// If the socket were closed with unread bytes, the kernel would reset the connection and discard the Close frame.
     async fn finish(&mut self) {
-        let _ = poll_fn(|cx| self.poll_flush(cx)).await;
-        let _ = poll_fn(|cx| Pin::new(&mut self.stream).poll_shutdown(cx)).await;
+        poll_fn(|cx| self.poll_shutdown(cx)).await;
         poll_fn(|cx| self.poll_drain(cx)).await;
     }
 }

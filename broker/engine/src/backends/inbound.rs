@@ -34,6 +34,7 @@ use tracing::field::display;
 use tracing::info;
 
 use crate::backends::connect_answer::{ConnectAnswer, interpret};
+use crate::backends::dropped::Dropped;
 use crate::backends::facts::{ClientFacts, next_origin, set_connection_state};
 use crate::backends::gate::OwnerGate;
 use crate::backends::in_flight::{InFlight, Place};
@@ -70,11 +71,12 @@ pub struct Inbound {
     /// Larger replies are not sent. The client gets an error instead.
     reply_bytes_max: usize,
     hub_reply_bytes_max: usize,
+    pub dropped: Arc<Dropped>,
 }
 
 impl Inbound {
-    pub fn new(reply_bytes_max: usize, hub_reply_bytes_max: usize) -> Inbound {
-        Inbound { reply_bytes_max, hub_reply_bytes_max }
+    pub fn new(reply_bytes_max: usize, hub_reply_bytes_max: usize, dropped: Dropped) -> Inbound {
+        Inbound { reply_bytes_max, hub_reply_bytes_max, dropped: Arc::new(dropped) }
     }
 
     /// Calls `$connect`.
@@ -340,8 +342,14 @@ impl MessageCall {
     async fn call(&self, span: TraceSpan) {
         let MessageCall { stage, key, route, request, in_flight, gate, .. } = self;
         let InFlight { handle, message, .. } = in_flight;
-        if !gate.wait().await {
-            // Dropping the ticket answers with an error.
+        if let Err(cause) = self.inbound.dropped.pass(&**gate).await {
+            if !in_flight.is_notification {
+                self.inbound.dropped.report(Some(stage), &handle.info, key, cause);
+            }
+            // Dropping a ticket answers with an error.
+            if in_flight.ticket.is_none() {
+                reply_error(in_flight, &route.metrics, ErrorFrame::InternalServerError(request.id));
+            }
             return;
         }
         let client = handle.read(|session| ClientFacts::new(&session.profile, &handle.info));

@@ -2,6 +2,7 @@
 
 pub mod connect_answer;
 pub mod disconnects;
+pub mod dropped;
 mod facts;
 mod gate;
 pub mod in_flight;

@@ -6,17 +6,18 @@ use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::clock::epoch_ms;
-use posthorn_base::count_limit::CountPermit;
+use posthorn_base::count_limit::{CountLimit, CountPermit};
 use posthorn_consensus::Consensus;
 use posthorn_runtime::telemetry::{HandshakeOutcome, Metrics};
 use posthorn_session::Session;
-use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::Message;
+use posthorn_types::connection::{CloseCause, Undispatched};
 use posthorn_types::ids::{ConnectionId, NodeId};
 use tokio::sync::{Mutex, mpsc};
 use tracing::info;
 
 use crate::backends::disconnects::DisconnectRetrier;
+use crate::backends::dropped::DropCause;
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::Inbound;
 use crate::delivery::driver::Driver;
@@ -42,6 +43,8 @@ pub struct Clients {
     pub(super) hubs: Arc<WebPubSub>,
     pub(super) online: Arc<Online>,
     pub(super) disconnects: Arc<DisconnectRetrier>,
+    /// Connections that have ended, and whose last messages are in flight.
+    pub(super) finishing: CountLimit,
     pub(crate) ended: EndedTraffic,
     /// Connections that this node has taken over.
     pub(super) taken_over: Mutex<mpsc::UnboundedReceiver<Arc<ConnectionHandle>>>,
@@ -115,9 +118,31 @@ impl Clients {
         }
     }
 
+    /// Reports messages that a closed connection does not pass on.
+    pub fn discard(&self, handle: &ConnectionHandle, discarded: &Undispatched) {
+        let stages = self.stages.load();
+        let stage = stages.of(&handle.info);
+        for message in &discarded.messages {
+            if !WebPubSub::is_upkeep(handle, message) {
+                self.inbound.dropped.report(stage, &handle.info, "", DropCause::Closed);
+            }
+        }
+    }
+
+    /// Rejects all messages whose calls have not begun, because the node is about to exit.
+    pub fn stop_calls(&self) {
+        self.inbound.dropped.stop_calls();
+    }
+
+    /// Number of connections that have ended, and whose last messages are in flight.
+    pub fn finishing(&self) -> usize {
+        self.finishing.count() as usize
+    }
+
     /// A connection of this node has ended. Calls `$disconnect` if a cause is given, then removes the connection from
     /// the directory.
     pub fn retire(&self, handle: &Arc<ConnectionHandle>, disconnect: Option<CloseCause>) {
+        let finishing = self.finishing.add();
         self.let_go(handle);
         handle.attachment.tails.end(disconnect.as_ref());
         match disconnect {
@@ -126,6 +151,7 @@ impl Clients {
                 self.consensus.registrar().close(handle.owner, handle.info.connection);
             }
         }
+        handle.with(|session, out| session.calls.when_quiet(Box::new(|_| drop(finishing)), out));
     }
 
     /// An open connection has ended.

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_base::count_limit::CountLimit;
 use posthorn_base::draining::Draining;
 use posthorn_base::striped_sum::StripedSum;
 use posthorn_cluster::drain::Phase;
@@ -30,6 +31,7 @@ use posthorn_types::connection::outbox::OutboxLimits;
 use tokio::sync::mpsc;
 
 use crate::backends::disconnects::DisconnectRetrier;
+use crate::backends::dropped::Dropped;
 use crate::backends::inbound::Inbound;
 use crate::bans::Bans;
 use crate::cells::{AllCells, Cells};
@@ -116,7 +118,9 @@ impl Gateway {
         let all_cells = AllCells::new(&delivery, &cells);
         let publishers = Publishers::new(&services, &delivery, all_cells.clone());
         let presence = Presence::new(&delivery);
-        let inbound = Arc::new(Inbound::new(limits.reply_bytes_max, limits.hub_reply_bytes_max));
+        let dropped = Dropped::new(services.metrics.clone());
+        let inbound =
+            Arc::new(Inbound::new(limits.reply_bytes_max, limits.hub_reply_bytes_max, dropped));
         let disconnects = DisconnectRetrier::new(
             &services,
             &delivery,
@@ -145,6 +149,7 @@ impl Gateway {
                 hubs,
                 online: online.clone(),
                 disconnects: disconnects.clone(),
+                finishing: CountLimit::default(),
                 ended: EndedTraffic::default(),
                 taken_over: taken_over.into(),
             },

@@ -191,6 +191,7 @@ fn reason_of(reason: core::FailureReason) -> (FailureReason, u16) {
         core::FailureReason::CallerPermission => FailureReason::CallerPermission,
         core::FailureReason::Banned => FailureReason::Banned,
         core::FailureReason::TooManyBans => FailureReason::TooManyBans,
+        core::FailureReason::Dropped => FailureReason::Dropped,
         core::FailureReason::CellUnreachable => FailureReason::CellUnreachable,
         core::FailureReason::TimedOut => FailureReason::TimedOut,
         core::FailureReason::Unreachable => FailureReason::Unreachable,

@@ -15,6 +15,7 @@ use posthorn_routing::auth::hubs::HubClient;
 use posthorn_routing::stages::{Stage, Stages};
 use posthorn_session::encodings::web_pubsub::downstream::ServerFrame;
 use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
+use posthorn_session::encodings::web_pubsub::upstream::{ClientFrame, Parsed};
 use posthorn_session::profile::Client;
 use posthorn_types::connection::message::Message;
 
@@ -119,6 +120,15 @@ impl WebPubSub {
             }
             None => (),
         }
+    }
+
+    /// Whether a message only keeps the connection going, so that nobody misses it after the end.
+    pub(crate) fn is_upkeep(handle: &ConnectionHandle, message: &Message) -> bool {
+        let Some(hub) = hub_of(handle) else { return false };
+        matches!(
+            Parsed::of(hub.subprotocol.encoding(), message).map(|parsed| parsed.frame),
+            Ok(ClientFrame::Ping | ClientFrame::SequenceAck { .. } | ClientFrame::Resume { .. })
+        )
     }
 
     /// False while the client would lose something if its connection moved to another node.

@@ -41,6 +41,7 @@ pub struct EdgeMetrics {
     pub closed: ByLabel<Closed, Counter>,
     pub refused: ByLabel<Refused, Counter>,
     pub messages_received: StripedCounter,
+    pub messages_dropped: Counter,
     pub messages_sent: StripedCounter,
     pub outbox_bytes: Gauge,
     pub handshakes: Gauge,
@@ -307,6 +308,10 @@ impl EdgeMetrics {
             messages_received: registry.striped_counter(
                 "posthorn_messages_received_total",
                 "Messages received from clients.",
+            ),
+            messages_dropped: registry.counter(
+                "posthorn_messages_dropped_total",
+                "Clients' messages that reached no backend because their connection or node ended.",
             ),
             messages_sent: registry.striped_counter(
                 "posthorn_messages_sent_total",

@@ -109,14 +109,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         }
         received.clear();
         RECEIVED.set(received);
-        // Answers to handshake messages, or an alert.
-        let sent = self.poll_send(cx);
-        match (&result, sent) {
-            (Poll::Pending | Poll::Ready(Ok(())), Poll::Ready(Err(error))) => {
-                Poll::Ready(Err(error))
-            }
-            _ => result,
-        }
+        // Answers to handshake messages, or an alert. If the client is gone, the records that have
+        // arrived must still be read. The next write reports the error.
+        let _ = self.poll_send(cx);
+        result
     }
 
     /// Decrypts everything that is complete, and removes it from `received`. Then encrypts the output.

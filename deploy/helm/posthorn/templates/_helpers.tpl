@@ -138,11 +138,12 @@ even at the 10 % above its target that an autoscaler tolerates.
 
 {{/*
 A drain takes longer while the other nodes are slow to take its connections. This allows a second for each 500, which is a
-third of the rate on two slow processors.
+third of the rate on two slow processors. The waits for clients' last messages fall into the same time.
 */}}
 {{- define "posthorn.terminationGracePeriodSeconds" -}}
 {{- $connections := dig "edge" "connections_max" 0 .Values.config | int | default 1000000 }}
-{{- $sum := div $connections 500 | max 300 | min 1500 | add (include "posthorn.drainSeconds" .) }}
+{{- $finishing := dig "edge" "finish_timeout_s" 30 .Values.config | int | mul 3 }}
+{{- $sum := div $connections 500 | max 300 | min 1500 | max $finishing | add (include "posthorn.drainSeconds" .) }}
 {{- .Values.terminationGracePeriodSeconds | default $sum | int }}
 {{- end }}
 

@@ -25,6 +25,7 @@ const REASONS = {
   CALLER_PERMISSION: 'A backend lacked a permission',
   BANNED: 'A banned client was rejected',
   TOO_MANY_BANS: 'A ban was not created: the API has too many bans',
+  DROPPED: 'The connection or its node ended before the message could be passed on',
   CELL_UNREACHABLE: 'Another cell could not be reached',
 };
 

@@ -172,6 +172,10 @@ impl<H: Host> Commands<H> {
         responder: Responder,
     ) {
         if handle.is_over() {
+            if let Change::Close(frame) = change {
+                let cause = CloseCause::ByBackend(Arc::new(frame.clone()));
+                handle.with(|session, out| session.stop_input(cause, out));
+            }
             return gone(handle, responder);
         }
         let changed = match change {

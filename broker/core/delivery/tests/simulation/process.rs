@@ -53,6 +53,7 @@ const PACE: Pace = Pace {
     grace: Duration::from_millis(100),
     window: Duration::from_millis(1000),
     straggling_max: Duration::from_millis(3000),
+    finishing_max: Duration::from_millis(1000),
     settling_max: Duration::from_millis(1200),
 };
 
@@ -433,6 +434,7 @@ impl Process {
                     to_close.extend(leave.unasked.drain(..count));
                 }
                 drain::Action::CloseRest => to_close.extend(self.connections.keys().copied()),
+                drain::Action::StopCalls => (),
                 drain::Action::Leave => {
                     let since = leave.settling_since.unwrap_or(now);
                     let is_late = since + PACE.settling_max <= now;
@@ -475,6 +477,8 @@ impl Process {
         Left {
             connections,
             unsettled: self.ending.lock().len() + batcher.waiting() + in_flight,
+            finishing: 0,
+            may_call: self.host.lease_status().may_act().is_some(),
             moving: 0,
             room: usize::MAX,
         }

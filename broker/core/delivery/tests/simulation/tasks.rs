@@ -240,6 +240,7 @@ impl Process {
             }
             None => task.machine.handle_timeout(now),
         }
+        task.machine.on_all_read(now);
     }
 
     fn protect_if_wanted(&self, handle: &Arc<Handle>) {
@@ -300,7 +301,8 @@ impl Process {
                     self.connections.remove(&id);
                     self.delivery.local.end(&handle);
                 }
-                Action::Refuse { .. } | Action::Dispatch | Action::Ping | Action::Forget => (),
+                Action::EndOutput => handle.with(|session, out| session.end_output(now, out)),
+                Action::Refuse { .. } | Action::Discard(_) | Action::Ping | Action::Forget => (),
             }
         }
         effects
@@ -331,6 +333,7 @@ fn limits() -> Arc<Limits> {
         idle_max: None,
         ping_interval: None,
         pong_max: Duration::from_secs(1),
+        finishing_max: Duration::from_secs(1),
         closing_max: Duration::from_secs(1),
         absence_max: Duration::from_secs(3),
         in_flight_max: Volume { messages: 1, bytes: usize::MAX },

@@ -172,6 +172,8 @@ impl<R> Queues<R> {
 
     /// Only the first cause counts, unless the client could return after it. Returns whether this one does.
     pub(crate) fn request_close(&mut self, cause: CloseCause, out: &mut Effects<R>) -> bool {
+        // A planned close gives way to one that cannot wait.
+        self.close_request.take_if(|own| own.is_planned() && cause.stops_input());
         let counts = !self.is_over() && (self.close_request.is_none() || !cause.is_recoverable());
         if counts {
             if let CloseCause::ByBackend(frame) = &cause {
@@ -179,6 +181,10 @@ impl<R> Queues<R> {
                 self.is_closed_by_backend |= *frame != CloseFrame::missed_messages();
             }
             self.close_request = Some(cause);
+            out.wakes = true;
+        } else if cause.stops_input() && self.standby().is_none() {
+            // A connection that is closing may still have messages for its backend.
+            self.close_request.get_or_insert(cause);
             out.wakes = true;
         }
         counts
@@ -194,9 +200,9 @@ impl<R> Queues<R> {
         self.is_shut || self.close_request.as_ref().is_some_and(|cause| self.is_final(cause))
     }
 
-    /// Whether the client cannot return after a close with this cause.
+    /// Whether a close with this cause ends the session at once. A planned one waits for replies.
     pub(crate) fn is_final(&self, cause: &CloseCause) -> bool {
-        self.owner().is_none() || !cause.is_recoverable()
+        !cause.is_planned() && (self.owner().is_none() || !cause.is_recoverable())
     }
 
     /// Drops all messages, and answers their senders.

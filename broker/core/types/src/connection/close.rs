@@ -180,6 +180,43 @@ impl CloseCause {
         )
     }
 
+    /// Whether the node can choose the moment. The Close frame then waits for the client's calls.
+    pub fn is_planned(&self) -> bool {
+        matches!(
+            self,
+            CloseCause::Drained(_) | CloseCause::Shed(_) | CloseCause::Lifetime | CloseCause::Idle
+        )
+    }
+
+    /// Whether the client or this node has lost the right to call backends. Messages that are not
+    /// in flight yet are then discarded.
+    pub fn stops_input(&self) -> bool {
+        matches!(
+            self,
+            CloseCause::ByBackend(_)
+                | CloseCause::BinaryRefused
+                | CloseCause::InvalidFrame(_)
+                | CloseCause::Throttled
+                | CloseCause::Expired
+                | CloseCause::CutOff
+                | CloseCause::Fenced
+                | CloseCause::Moved
+        )
+    }
+
+    /// Whether the client's frames broke the protocol or a limit. No further frame can be read.
+    pub fn is_fault_of_frames(&self) -> bool {
+        matches!(
+            self,
+            CloseCause::ProtocolError
+                | CloseCause::NotUtf8
+                | CloseCause::MessageTooBig
+                | CloseCause::TooManyFragments
+                | CloseCause::Unfinished
+                | CloseCause::TooManyControlFrames
+        )
+    }
+
     pub fn frame(&self) -> Arc<CloseFrame> {
         Arc::new(CloseFrame { code: self.code(), reason: self.reason().into() })
     }

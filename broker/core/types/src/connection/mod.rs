@@ -22,6 +22,13 @@
 //!             resumed
 //! ```
 //!
+//! Output and input end separately, so that no message of the client is lost:
+//!
+//! 1. A planned close, such as a drain, leaves the connection `Open` until the client's messages
+//!    are handled. So their replies precede the Close frame.
+//! 2. `Closing` begins when the output ends. Messages are still dispatched until the input ends,
+//!    too, unless the cause [stops the input](CloseCause::stops_input).
+//!
 //! The connection is registered in the directory before `$connect` is called, not concurrently. Otherwise a node could
 //! crash after the backend accepted and before the entry is committed, and no `$disconnect` would follow. The backend
 //! could also send to the connection from its `$connect` handler before the connection can be found.
@@ -30,13 +37,17 @@
 //! the connection over.
 //!
 //! Inputs are the `on_*` methods, [`Connection::close`] and [`Connection::handle_timeout`]. Outputs are
-//! [`Connection::poll_action`] and [`Connection::poll_timeout`].
+//! [`Connection::poll_action`], [`Connection::poll_message`] and [`Connection::poll_timeout`].
 
+mod action;
 pub mod close;
+mod closing;
 pub mod compression;
 pub mod feed;
 pub mod frames;
+mod inbox;
 pub mod message;
+mod open;
 pub mod outbox;
 pub mod recent;
 
@@ -45,12 +56,18 @@ use std::time::{Duration, Instant};
 
 use smallvec::{SmallVec, smallvec};
 
+pub use crate::connection::action::{Action, Verdict};
 pub use crate::connection::close::{CloseCause, CloseFrame};
-use crate::connection::message::Volume;
+use crate::connection::closing::Closing;
+use crate::connection::inbox::Inbox;
+pub use crate::connection::inbox::Undispatched;
+use crate::connection::message::{Message, Volume};
+use crate::connection::open::{Open, earlier};
 
 #[derive(Debug)]
 pub struct Connection {
     state: State,
+    inbox: Inbox,
     limits: Arc<Limits>,
     lifetime_max: Option<Duration>,
     /// When the client's credentials expire, if the connection must end with them.
@@ -69,11 +86,14 @@ pub struct Limits {
     pub ping_interval: Option<Duration>,
     /// Maximum time from the first unanswered Ping to the next frame from the client.
     pub pong_max: Duration,
+    /// How long a planned close waits for the client's calls. After the Close frame, messages are
+    /// accepted for at most the same time.
+    pub finishing_max: Duration,
     /// Maximum time from our Close frame to the client's.
     pub closing_max: Duration,
     /// How long a client that may return can be without a socket.
     pub absence_max: Duration,
-    /// Limit for messages dispatched and not handled yet. At the limit, the socket is not read.
+    /// Limit for messages dispatched and not handled yet. Its bytes also limit those that wait.
     pub in_flight_max: Volume,
 }
 
@@ -85,94 +105,28 @@ enum State {
         cause: CloseCause,
     },
     Open(Open),
-    Closing {
-        deadline: Instant,
-        cause: CloseCause,
-    },
+    Closing(Closing),
     /// The client has no socket. `cause` is how it lost the last one.
     Suspended {
         until: Instant,
         cause: CloseCause,
-        in_flight: Volume,
     },
     Closed,
-}
-
-#[derive(Debug)]
-struct Open {
-    lifetime_ends_at: Option<Instant>,
-    /// Time of the last message in either direction.
-    active_at: Instant,
-    /// Time of the last frame from the client, or of our last Ping.
-    quiet_since: Instant,
-    /// When we sent the first Ping that the client has not answered yet.
-    unanswered_since: Option<Instant>,
-    in_flight: Volume,
-}
-
-/// The next action for the shell.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
-    /// Add the connection to the directory.
-    Register,
-    /// Call the `$connect` integration.
-    CallConnect,
-    /// Answer the handshake with status 101.
-    Upgrade,
-    /// Reject the handshake with this status.
-    Refuse {
-        status: u16,
-    },
-    /// Pass the message just received to its route.
-    Dispatch,
-    Ping,
-    /// Write no more messages than those accepted before, then send a Close frame. Unless the client may return, accept no
-    /// others.
-    SendClose(Arc<CloseFrame>),
-    /// Close the socket, and keep the connection until the client returns.
-    Suspend,
-    /// Accept no more messages for the client. Call `$disconnect` if a cause is given, then remove the connection from
-    /// the directory.
-    Retire {
-        disconnect: Option<CloseCause>,
-    },
-    /// Another node has the connection. Forget it, without any call or change of the directory.
-    Forget,
-    /// Close the socket.
-    Drop,
-}
-
-/// Outcome of the `$connect` call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    Accepted,
-    Refused {
-        status: u16,
-    },
-    /// The backend did not answer in time, but may have accepted.
-    Unknown {
-        status: u16,
-    },
-}
-
-impl Verdict {
-    /// The handshake's status in access logs.
-    pub fn status(self) -> u16 {
-        match self {
-            Verdict::Accepted => 200,
-            Verdict::Refused { status } | Verdict::Unknown { status } => status,
-        }
-    }
 }
 
 impl Connection {
     /// `lifetime_max` starts with the 101 response; `None` is unlimited. It is not part of the shared `limits`, because
     /// it is randomized per connection.
     pub fn new(limits: Arc<Limits>, lifetime_max: Option<Duration>) -> Connection {
-        let actions = smallvec![Action::Register];
-        let state = State::Registering;
-        let (expires_at, is_recoverable) = (None, false);
-        Connection { state, limits, lifetime_max, expires_at, is_recoverable, actions }
+        Connection {
+            state: State::Registering,
+            inbox: Inbox::default(),
+            limits,
+            lifetime_max,
+            expires_at: None,
+            is_recoverable: false,
+            actions: smallvec![Action::Register],
+        }
     }
 
     /// A connection that this node has taken over. Its client has no socket yet.
@@ -183,7 +137,7 @@ impl Connection {
     ) -> Connection {
         let (until, cause) = (now + limits.absence_max, CloseCause::Lost);
         Connection {
-            state: State::Suspended { until, cause, in_flight: Volume::default() },
+            state: State::Suspended { until, cause },
             is_recoverable: true,
             actions: SmallVec::new(),
             ..Connection::new(limits, lifetime_max)
@@ -203,16 +157,15 @@ impl Connection {
 
     /// Moves the connection out, and leaves one that has ended.
     pub fn take(&mut self) -> Connection {
-        let (state, limits, actions) = (State::Closed, self.limits.clone(), SmallVec::new());
-        let (lifetime_max, expires_at, is_recoverable) = (None, None, false);
-        let ended = Connection { state, limits, lifetime_max, expires_at, is_recoverable, actions };
+        let new = Connection::new(self.limits.clone(), None);
+        let ended = Connection { state: State::Closed, actions: SmallVec::new(), ..new };
         std::mem::replace(self, ended)
     }
 
     /// The client of a suspended connection has a socket again.
     pub fn on_resumed(&mut self, now: Instant) {
-        if let State::Suspended { in_flight, .. } = self.state {
-            self.state = State::Open(self.opened(now, in_flight));
+        if let State::Suspended { .. } = self.state {
+            self.state = self.opened(now);
         }
     }
 
@@ -226,7 +179,9 @@ impl Connection {
     /// The `$connect` call has ended.
     pub fn on_verdict(&mut self, now: Instant, verdict: Verdict) {
         match (&self.state, verdict) {
-            (State::Connecting, Verdict::Accepted) => self.upgrade(now),
+            (State::Connecting, Verdict::Accepted) => {
+                self.enter(self.opened(now), [Action::Upgrade])
+            }
             (State::Connecting, Verdict::Refused { status }) => {
                 self.actions.push(Action::Refuse { status });
                 self.retire(None);
@@ -243,7 +198,7 @@ impl Connection {
             (
                 State::Registering
                 | State::Open(_)
-                | State::Closing { .. }
+                | State::Closing(_)
                 | State::Suspended { .. }
                 | State::Closed,
                 _,
@@ -257,7 +212,7 @@ impl Connection {
             State::Registering | State::Connecting => {
                 self.enter(State::Closed, [Action::Refuse { status: 503 }, Action::Drop]);
             }
-            State::Open(_) | State::Closing { .. } | State::Suspended { .. } => {
+            State::Open(_) | State::Closing(_) | State::Suspended { .. } => {
                 self.close(now, CloseCause::Fenced);
             }
             State::Abandoned { .. } => self.enter(State::Closed, [Action::Drop]),
@@ -265,39 +220,57 @@ impl Connection {
         }
     }
 
-    /// The client sent a message. `message` has a count of one.
-    pub fn on_message(&mut self, now: Instant, message: Volume) {
-        if let State::Open(open) = &mut self.state {
-            open.active_at = now;
-            open.on_sign_of_life(now);
-            open.in_flight.add(message);
-            self.actions.push(Action::Dispatch);
+    /// The client sent a message. Returns it if it is to be dispatched now.
+    pub fn on_message(&mut self, now: Instant, message: Message) -> Option<Message> {
+        match &mut self.state {
+            State::Open(open) => {
+                open.on_active(now);
+                open.on_sign_of_life(now);
+            }
+            State::Closing(closing) if closing.accepts_messages() => {
+                closing.on_message(now, &self.limits);
+            }
+            _ => {
+                self.actions.push(Action::Discard(Undispatched::of(message)));
+                return None;
+            }
         }
+        self.inbox.push(message, self.limits.in_flight_max)
+    }
+
+    /// A message that has waited, and must be dispatched before the next action.
+    pub fn poll_message(
+        &mut self,
+        now: Instant,
+        is_paused: impl FnOnce() -> bool,
+    ) -> Option<Message> {
+        let message = self.inbox.pop(self.limits.in_flight_max, is_paused)?;
+        self.end_if_dispatched(now);
+        Some(message)
     }
 
     /// Dispatched messages were answered, or never will be.
     pub fn on_handled(&mut self, now: Instant, messages: Volume) {
-        match &mut self.state {
-            State::Open(open) => {
-                let was_read = open.is_read(&self.limits);
-                open.in_flight.remove(messages);
-                if !was_read && open.is_read(&self.limits) {
-                    open.on_read_again(now);
-                }
-            }
-            State::Suspended { in_flight, .. } => in_flight.remove(messages),
-            State::Registering
-            | State::Connecting
-            | State::Abandoned { .. }
-            | State::Closing { .. }
-            | State::Closed => (),
+        self.excuse_backpressure(now);
+        self.inbox.on_handled(messages);
+    }
+
+    /// The socket has nothing to read, and no message is incomplete.
+    pub fn on_all_read(&mut self, now: Instant) {
+        // A client that can return gets its replies afterwards.
+        if let State::Open(open) = &self.state
+            && let Some(cause) = open.planned_close()
+            && !self.inbox.has_waiting()
+            && (self.is_recoverable || !self.inbox.has_in_flight())
+        {
+            self.send_close(now, cause.clone());
         }
     }
 
     /// A message was written to the client.
     pub fn on_sent(&mut self, now: Instant) {
         if let State::Open(open) = &mut self.state {
-            open.active_at = now;
+            open.on_active(now);
         }
     }
 
@@ -305,7 +278,7 @@ impl Connection {
     /// documentation does not specify this.
     pub fn on_ping(&mut self, now: Instant) {
         if let State::Open(open) = &mut self.state {
-            open.active_at = now;
+            open.on_active(now);
             open.on_sign_of_life(now);
         }
     }
@@ -316,14 +289,15 @@ impl Connection {
         }
     }
 
-    /// Starts the closing handshake.
+    /// Starts the closing handshake: at once, unless the close [is planned](CloseCause::is_planned).
     pub fn close(&mut self, now: Instant, cause: CloseCause) {
-        match self.state {
-            State::Open(_) => {
-                let close_frame = Action::SendClose(cause.frame());
-                let deadline = now + self.limits.closing_max;
-                self.enter(State::Closing { deadline, cause }, [close_frame]);
+        let stops_input = cause.stops_input();
+        let may_return = self.may_return();
+        match &mut self.state {
+            State::Open(open) if cause.is_planned() => {
+                open.plan_close(cause, now + self.limits.finishing_max);
             }
+            State::Open(_) => self.send_close(now, cause),
             State::Registering | State::Connecting => {
                 self.actions.push(Action::Refuse { status: 503 });
                 self.on_ended(now, cause);
@@ -332,54 +306,74 @@ impl Connection {
                 if matches!(cause, CloseCause::CutOff | CloseCause::Shed(_)) => {}
             State::Suspended { .. } => self.retire(Some(cause)),
             // Otherwise the client could return to a connection that was closed for good.
-            State::Closing { deadline, .. } if self.may_return() && !cause.is_recoverable() => {
-                self.state = State::Closing { deadline, cause };
+            State::Closing(closing) if may_return && !cause.is_recoverable() => {
+                closing.cause = cause;
             }
-            State::Abandoned { .. } | State::Closing { .. } | State::Closed => (),
+            State::Abandoned { .. } | State::Closing(_) | State::Closed => (),
+        }
+        if stops_input {
+            self.stop_input(now);
         }
     }
 
-    /// The socket can no longer be read or written.
+    /// Nothing can be written any more. The messages that have arrived can still be read.
+    pub fn on_output_failed(&mut self, now: Instant) {
+        if let State::Open(_) = self.state {
+            self.state = State::Closing(Closing::new(now, CloseCause::Lost, &self.limits));
+        }
+        if let State::Closing(closing) = &mut self.state {
+            closing.on_output_failed();
+            self.actions.push(Action::EndOutput);
+        }
+    }
+
+    /// Nothing can be read any more. The connection ends once no message waits.
+    pub fn on_input_ended(&mut self, now: Instant, cause: CloseCause) {
+        if let State::Open(open) = &self.state {
+            let cause = open.likely_cause(cause.clone());
+            self.state = State::Closing(Closing::new(now, cause, &self.limits));
+        }
+        if let State::Closing(closing) = &mut self.state {
+            closing.on_input_ended(cause);
+            self.actions.extend(self.inbox.has_waiting().then_some(Action::EndOutput));
+            self.end_if_dispatched(now);
+        }
+    }
+
+    /// The socket is given up at once, with the messages that wait.
     pub fn on_ended(&mut self, now: Instant, cause: CloseCause) {
         match &self.state {
             State::Registering => self.retire(None),
             State::Connecting => self.enter(State::Abandoned { cause }, []),
-            State::Open(open) => {
-                // Clients also send an empty Close frame after they have received nothing for long. If they have not
-                // answered a Ping, that is the likely reason.
-                let cause = match cause {
-                    CloseCause::ByClient(None) if open.unanswered_since.is_some() => {
-                        CloseCause::Unresponsive
-                    }
-                    cause => cause,
-                };
-                self.lose_socket(now, cause, open.in_flight);
+            State::Open(_) | State::Closing(_) => {
+                self.actions.extend(self.inbox.take_waiting().map(Action::Discard));
+                self.on_input_ended(now, cause);
             }
-            // The cause of our Close frame is more useful than how the socket ended afterwards.
-            State::Closing { cause, .. } => self.lose_socket(now, cause.clone(), Volume::default()),
             State::Abandoned { .. } | State::Suspended { .. } | State::Closed => (),
         }
     }
 
     pub fn handle_timeout(&mut self, now: Instant) {
-        let Some(due) = self.poll_timeout() else { return };
-        if now < due {
+        if self.poll_timeout().is_none_or(|due| now < due) {
             return;
         }
+        if self.expiry().is_some_and(|at| at <= now) {
+            return self.close(now, CloseCause::Expired);
+        }
+        self.excuse_backpressure(now);
+        let has_room = self.has_room();
         match &mut self.state {
-            State::Open(open) => match open.overdue(&self.limits, self.expires_at, now) {
-                Some(CloseCause::Unresponsive) => self.on_ended(now, CloseCause::Unresponsive),
+            State::Open(open) => match open.overdue(&self.limits, has_room, now) {
+                Some(cause @ CloseCause::Unresponsive) => self.on_input_ended(now, cause),
+                Some(cause) if open.planned_close().is_some() => self.send_close(now, cause),
                 Some(cause) => self.close(now, cause),
                 None => {
-                    open.quiet_since = now;
-                    open.unanswered_since.get_or_insert(now);
+                    open.on_pinged(now);
                     self.actions.push(Action::Ping);
                 }
             },
-            State::Closing { .. } => self.on_ended(now, CloseCause::Lost),
-            State::Suspended { .. } if self.expires_at.is_some_and(|at| at <= now) => {
-                self.close(now, CloseCause::Expired);
-            }
+            State::Closing(closing) if closing.is_input_late(now) => closing.discard_input(),
+            State::Closing(_) => self.on_input_ended(now, CloseCause::Lost),
             State::Suspended { .. } => self.end_absence(),
             State::Registering | State::Connecting | State::Abandoned { .. } | State::Closed => (),
         }
@@ -401,28 +395,29 @@ impl Connection {
     }
 
     pub fn poll_timeout(&self) -> Option<Instant> {
-        match &self.state {
-            State::Open(open) => open.next_timeout(&self.limits, self.expires_at),
-            State::Closing { deadline, .. } => Some(*deadline),
-            State::Suspended { until, .. } => self.expires_at.into_iter().chain([*until]).min(),
+        let due = match &self.state {
+            State::Open(open) => open.next_timeout(&self.limits, self.has_room()),
+            State::Closing(closing) => closing.next_timeout(self.wants_input()),
+            State::Suspended { until, .. } => Some(*until),
             State::Registering | State::Connecting | State::Abandoned { .. } | State::Closed => {
-                None
+                return None;
             }
-        }
+        };
+        earlier(due, self.expiry())
     }
 
     /// Whether the client may return after the socket has ended.
     pub fn may_return(&self) -> bool {
         let cause = match &self.state {
-            State::Closing { cause, .. } | State::Suspended { cause, .. } => cause,
+            State::Closing(Closing { cause, .. }) | State::Suspended { cause, .. } => cause,
             _ => return false,
         };
         self.is_recoverable && cause.is_recoverable()
     }
 
-    /// Why this node closes the connection, during the closing handshake.
+    /// Why the connection is closing.
     pub fn close_cause(&self) -> Option<&CloseCause> {
-        let State::Closing { cause, .. } = &self.state else { return None };
+        let State::Closing(Closing { cause, .. }) = &self.state else { return None };
         Some(cause)
     }
 
@@ -430,54 +425,84 @@ impl Connection {
         (!self.actions.is_empty()).then(|| self.actions.remove(0))
     }
 
-    /// Whether to read the next message from the socket. While closing, messages are read and discarded until the
-    /// client's Close frame arrives.
-    pub fn wants_messages(&self) -> bool {
+    pub fn has_actions(&self) -> bool {
+        !self.actions.is_empty()
+    }
+
+    /// Whether to read the next frame from the socket.
+    pub fn wants_input(&self) -> bool {
         match &self.state {
-            State::Open(open) => open.is_read(&self.limits),
-            State::Closing { .. } => true,
-            State::Registering
-            | State::Connecting
-            | State::Abandoned { .. }
-            | State::Suspended { .. }
-            | State::Closed => false,
+            State::Closing(closing) if !closing.accepts_messages() => !closing.has_input_ended(),
+            State::Open(_) | State::Closing(_) => !self.inbox.is_full(self.limits.in_flight_max),
+            _ => false,
         }
     }
 
-    /// Whether a paused node reads beyond the limit for the number of messages, to find the Pings behind them.
-    pub fn may_read_ahead(&self) -> bool {
-        const WAITING_BYTES: usize = 1024;
-        let State::Open(Open { in_flight, .. }) = &self.state else { return false };
-        in_flight.bytes + in_flight.messages as usize * WAITING_BYTES
-            < self.limits.in_flight_max.bytes
+    /// Whether the limit of messages in flight has room for the next one.
+    pub fn has_room(&self) -> bool {
+        self.inbox.has_room(self.limits.in_flight_max)
     }
 
-    fn upgrade(&mut self, now: Instant) {
-        let open = self.opened(now, Volume::default());
-        self.enter(State::Open(open), [Action::Upgrade]);
+    /// Whether another node could continue with the socket: no message waits, and no close.
+    pub fn is_movable(&self) -> bool {
+        matches!(&self.state, State::Open(open) if open.planned_close().is_none())
+            && self.has_room()
     }
 
-    fn opened(&self, now: Instant, in_flight: Volume) -> Open {
-        Open {
-            lifetime_ends_at: self.lifetime_max.map(|max| now + max),
-            active_at: now,
-            quiet_since: now,
-            unanswered_since: None,
-            in_flight,
+    fn opened(&self, now: Instant) -> State {
+        State::Open(Open::new(now, self.lifetime_max.map(|max| now + max)))
+    }
+
+    /// When the credentials expire, unless the client can do nothing with them any more.
+    fn expiry(&self) -> Option<Instant> {
+        match &self.state {
+            State::Closing(closing) if !closing.accepts_messages() => None,
+            _ => self.expires_at,
         }
     }
 
-    fn lose_socket(&mut self, now: Instant, cause: CloseCause, in_flight: Volume) {
-        match self.is_recoverable && cause.is_recoverable() {
-            true => {
-                let until = now + self.limits.absence_max;
-                self.enter(State::Suspended { until, cause, in_flight }, [Action::Suspend]);
+    /// The time that a client has waited for the backend does not count against it.
+    fn excuse_backpressure(&mut self, now: Instant) {
+        let max = self.limits.in_flight_max;
+        match &mut self.state {
+            State::Open(open) if !self.inbox.has_room(max) => open.on_backpressure(now),
+            State::Closing(closing) if closing.accepts_messages() && self.inbox.is_full(max) => {
+                closing.restart_timeout(now, &self.limits);
             }
-            false => self.retire(Some(cause)),
+            _ => (),
+        }
+    }
+
+    fn send_close(&mut self, now: Instant, cause: CloseCause) {
+        let close_frame = Action::SendClose(cause.frame());
+        self.enter(State::Closing(Closing::new(now, cause, &self.limits)), [close_frame]);
+    }
+
+    fn stop_input(&mut self, now: Instant) {
+        self.excuse_backpressure(now);
+        if let State::Closing(closing) = &mut self.state {
+            closing.discard_input();
+            self.actions.extend(self.inbox.take_waiting().map(Action::Discard));
+            self.end_if_dispatched(now);
+        }
+    }
+
+    fn end_if_dispatched(&mut self, now: Instant) {
+        let State::Closing(closing) = &self.state else { return };
+        if !closing.has_input_ended() || self.inbox.has_waiting() {
+            return;
+        }
+        let cause = closing.cause.clone();
+        if self.may_return() {
+            let until = now + self.limits.absence_max;
+            self.enter(State::Suspended { until, cause }, [Action::Suspend]);
+        } else {
+            self.retire(Some(cause));
         }
     }
 
     fn retire(&mut self, disconnect: Option<CloseCause>) {
+        debug_assert!(!self.inbox.has_waiting(), "a message is neither dispatched nor discarded");
         let action = match disconnect {
             Some(CloseCause::Moved) => Action::Forget,
             disconnect => Action::Retire { disconnect },
@@ -488,73 +513,6 @@ impl Connection {
     fn enter<const N: usize>(&mut self, state: State, actions: [Action; N]) {
         self.state = state;
         self.actions.extend(actions);
-    }
-}
-
-impl Open {
-    /// Whether the client's socket is read. While it is not, we cannot see messages or Pongs, so the idle and Pong
-    /// timeouts are suspended.
-    fn is_read(&self, limits: &Limits) -> bool {
-        self.in_flight.messages < limits.in_flight_max.messages
-            && self.in_flight.bytes < limits.in_flight_max.bytes
-    }
-
-    /// Restarts the idle and Pong timeouts.
-    fn on_read_again(&mut self, now: Instant) {
-        self.active_at = now;
-        self.unanswered_since = self.unanswered_since.map(|_| now);
-    }
-
-    fn on_sign_of_life(&mut self, now: Instant) {
-        self.quiet_since = now;
-        self.unanswered_since = None;
-    }
-
-    fn next_timeout(&self, limits: &Limits, expires_at: Option<Instant>) -> Option<Instant> {
-        [
-            self.idle_at(limits),
-            self.lifetime_ends_at,
-            expires_at,
-            self.unresponsive_at(limits),
-            self.ping_at(limits),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
-    }
-
-    /// The timeout that has expired, if any.
-    fn overdue(
-        &self,
-        limits: &Limits,
-        expires_at: Option<Instant>,
-        now: Instant,
-    ) -> Option<CloseCause> {
-        let is_due = |due: Option<Instant>| due.is_some_and(|due| due <= now);
-        if is_due(self.unresponsive_at(limits)) {
-            Some(CloseCause::Unresponsive)
-        } else if is_due(expires_at) {
-            Some(CloseCause::Expired)
-        } else if is_due(self.lifetime_ends_at) {
-            Some(CloseCause::Lifetime)
-        } else if is_due(self.idle_at(limits)) {
-            Some(CloseCause::Idle)
-        } else {
-            None
-        }
-    }
-
-    fn idle_at(&self, limits: &Limits) -> Option<Instant> {
-        limits.idle_max.filter(|_| self.is_read(limits)).map(|max| self.active_at + max)
-    }
-
-    fn unresponsive_at(&self, limits: &Limits) -> Option<Instant> {
-        let since = self.unanswered_since.filter(|_| self.is_read(limits))?;
-        Some(since + limits.pong_max)
-    }
-
-    fn ping_at(&self, limits: &Limits) -> Option<Instant> {
-        limits.ping_interval.map(|interval| self.quiet_since + interval)
     }
 }
 

@@ -1,5 +1,7 @@
 //! Unit tests of the connection's state machine.
 
+mod endings;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -8,6 +10,7 @@ const IDLE: Duration = Duration::from_secs(600);
 const LIFETIME: Duration = Duration::from_secs(7200);
 const PING: Duration = Duration::from_secs(60);
 const PONG: Duration = Duration::from_secs(20);
+const FINISHING: Duration = Duration::from_secs(30);
 const CLOSING: Duration = Duration::from_secs(5);
 const ABSENCE: Duration = Duration::from_secs(30);
 const ONE: Volume = Volume { messages: 1, bytes: 10 };
@@ -75,6 +78,7 @@ fn an_idle_connection_is_closed_and_retired_once() {
     let idle = start + PING + IDLE;
     assert_eq!(connection.poll_timeout(), Some(idle));
     connection.handle_timeout(idle);
+    connection.on_all_read(idle);
     assert_eq!(drain(&mut connection), [Action::SendClose(CloseCause::Idle.frame())]);
 
     connection.on_ended(Instant::now(), CloseCause::Lost);
@@ -107,8 +111,7 @@ fn a_client_may_return_to_its_connection() {
     ] {
         let mut connection = open(start, limit_values());
         connection.allow_recovery();
-        connection.on_message(start, ONE);
-        assert_eq!(drain(&mut connection), [Action::Dispatch]);
+        assert!(connection.on_message(start, message(ONE)).is_some());
         connection.on_ended(start, cause.clone());
         if !is_recoverable {
             assert_eq!(drain(&mut connection), [retired(cause), Action::Drop]);
@@ -119,7 +122,7 @@ fn a_client_may_return_to_its_connection() {
         connection.on_handled(start, ONE);
         connection.on_resumed(start + ABSENCE);
         assert_eq!(drain(&mut connection), []);
-        assert!(connection.wants_messages());
+        assert!(connection.wants_input());
 
         connection.on_ended(start, cause.clone());
         connection.handle_timeout(start + ABSENCE);
@@ -177,6 +180,7 @@ fn the_maximum_lifetime_applies_to_busy_connections() {
     let mut connection = open(start, limit_values());
     connection.on_ping(start + LIFETIME);
     connection.handle_timeout(start + LIFETIME);
+    connection.on_all_read(start + LIFETIME);
     assert_eq!(drain(&mut connection), [Action::SendClose(CloseCause::Lifetime.frame())]);
 }
 
@@ -270,20 +274,20 @@ proptest! {
         let start = Instant::now();
         let mut connection = open(start, limits);
         for _ in 0..2 {
-            connection.on_message(start, ONE);
+            connection.on_message(start, message(ONE));
         }
-        prop_assert!(!connection.wants_messages());
+        prop_assert!(!connection.wants_input());
         let resumed_at = start + Duration::from_secs(paused_s);
         while let Some(due) = connection.poll_timeout().filter(|due| *due <= resumed_at) {
             connection.handle_timeout(due);
         }
         let actions = drain(&mut connection);
-        prop_assert!(actions[2..].iter().all(|action| *action == Action::Ping), "{actions:?}");
+        prop_assert!(actions.iter().all(|action| *action == Action::Ping), "{actions:?}");
 
         // After the pause, the client has the whole timeout again.
-        let is_pinged = actions.len() > 2;
+        let is_pinged = !actions.is_empty();
         connection.on_handled(resumed_at, ONE);
-        prop_assert!(connection.wants_messages());
+        prop_assert!(connection.wants_input());
         while connection.poll_timeout().is_some_and(|due| due < resumed_at + pong_max.min(PONG)) {
             connection.handle_timeout(connection.poll_timeout().unwrap());
             prop_assert!(drain(&mut connection).iter().all(|action| *action == Action::Ping));
@@ -302,17 +306,16 @@ fn the_socket_is_not_read_at_either_in_flight_limit() {
     let large = Volume { messages: 1, bytes: 100 };
     for (first, second) in [(ONE, ONE), (ONE, large)] {
         let mut connection = open(now, limit_values());
-        connection.on_message(now, first);
-        assert!(connection.wants_messages());
-        connection.on_message(now, second);
-        assert!(!connection.wants_messages());
+        assert!(connection.on_message(now, message(first)).is_some());
+        assert!(connection.wants_input());
+        assert!(connection.on_message(now, message(second)).is_some());
+        assert!(!connection.wants_input());
         connection.on_handled(now, second);
-        assert!(connection.wants_messages());
-        assert_eq!(drain(&mut connection), [Action::Dispatch, Action::Dispatch]);
+        assert!(connection.wants_input());
     }
     let mut connection = open(now, limit_values());
-    connection.on_message(now, large);
-    assert!(!connection.wants_messages(), "one large message reaches the byte limit");
+    assert!(connection.on_message(now, message(large)).is_some());
+    assert!(!connection.wants_input(), "one large message reaches the byte limit");
 }
 
 #[test]
@@ -343,6 +346,10 @@ fn asking() -> Connection {
     connection
 }
 
+fn message(volume: Volume) -> Message {
+    Message::binary(vec![0; volume.bytes])
+}
+
 fn close_frame(code: u16) -> Arc<CloseFrame> {
     Arc::new(CloseFrame { code, reason: "".into() })
 }
@@ -370,6 +377,7 @@ fn limit_values() -> Limits {
         idle_max: Some(IDLE),
         ping_interval: Some(PING),
         pong_max: PONG,
+        finishing_max: FINISHING,
         closing_max: CLOSING,
         absence_max: ABSENCE,
         in_flight_max: Volume { messages: 2, bytes: 100 },

@@ -1,0 +1,110 @@
+//! The messages that were read from a client and are not handled yet.
+//!
+//! A limited number is in flight to the backend. The node reads further ones, which wait here, to
+//! find the Pings, Pongs and the Close frame behind them.
+//!
+//! Invariants:
+//!
+//! * Messages are dispatched in the order of their arrival.
+//! * Each message is either dispatched or returned by [`Inbox::take_waiting`].
+//!
+//! Checked by `each_message_is_dispatched_in_order_or_discarded`.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use crate::connection::message::{Message, Volume};
+
+/// The memory of a message in flight, beside its payload.
+const IN_FLIGHT_BYTES: usize = 1024;
+/// The memory of a waiting message, beside its payload.
+const WAITING_BYTES: usize = 128;
+
+#[derive(Debug, Default)]
+pub(super) struct Inbox {
+    in_flight: Volume,
+    /// Never empty. Boxed, because an idle connection has none.
+    waiting: Option<Box<Undispatched>>,
+}
+
+/// Messages that were not passed to their routes.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct Undispatched {
+    pub messages: VecDeque<Message>,
+    bytes: usize,
+}
+
+impl Inbox {
+    /// Returns the message if it is in flight now. Otherwise it waits.
+    pub(super) fn push(&mut self, message: Message, max: Volume) -> Option<Message> {
+        if self.has_room(max) {
+            self.in_flight.add(Volume::of(&message));
+            return Some(message);
+        }
+        // The buffer of a decompressed message can be much larger than its payload.
+        let message = Message::new(message.kind, Bytes::copy_from_slice(&message.payload));
+        let waiting = self.waiting.get_or_insert_default();
+        waiting.bytes += message.payload.len() + WAITING_BYTES;
+        waiting.messages.push_back(message);
+        None
+    }
+
+    /// The first waiting message, if it may be in flight now. A paused node calls no backend, so
+    /// only memory limits it. It can then answer the pings of a hub's client, which are messages.
+    pub(super) fn pop(&mut self, max: Volume, is_paused: impl FnOnce() -> bool) -> Option<Message> {
+        let is_due = self.has_waiting()
+            && (self.is_below(max) || self.in_flight_bytes() < max.bytes && is_paused());
+        if !is_due {
+            return None;
+        }
+        let waiting = self.waiting.as_mut()?;
+        let message = waiting.messages.pop_front()?;
+        waiting.bytes -= message.payload.len() + WAITING_BYTES;
+        self.waiting.take_if(|waiting| waiting.messages.is_empty());
+        self.in_flight.add(Volume::of(&message));
+        Some(message)
+    }
+
+    pub(super) fn on_handled(&mut self, messages: Volume) {
+        self.in_flight.remove(messages);
+    }
+
+    pub(super) fn take_waiting(&mut self) -> Option<Box<Undispatched>> {
+        self.waiting.take()
+    }
+
+    /// Whether a further message would be in flight at once.
+    pub(super) fn has_room(&self, max: Volume) -> bool {
+        !self.has_waiting() && self.is_below(max)
+    }
+
+    /// Whether a further message could not even wait.
+    pub(super) fn is_full(&self, max: Volume) -> bool {
+        let waiting_bytes = self.waiting.as_ref().map_or(0, |waiting| waiting.bytes);
+        !self.has_room(max) && self.in_flight_bytes() + waiting_bytes >= max.bytes
+    }
+
+    pub(super) fn has_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    pub(super) fn has_in_flight(&self) -> bool {
+        self.in_flight.messages > 0
+    }
+
+    fn is_below(&self, max: Volume) -> bool {
+        self.in_flight.messages < max.messages && self.in_flight.bytes < max.bytes
+    }
+
+    fn in_flight_bytes(&self) -> usize {
+        self.in_flight.bytes + self.in_flight.messages as usize * IN_FLIGHT_BYTES
+    }
+}
+
+impl Undispatched {
+    pub(super) fn of(message: Message) -> Box<Undispatched> {
+        let bytes = message.payload.len() + WAITING_BYTES;
+        Box::new(Undispatched { messages: [message].into(), bytes })
+    }
+}

@@ -1,0 +1,194 @@
+//! The end of a connection whose client has unhandled messages.
+
+use super::*;
+
+/// Two messages in flight, and room for a few that wait.
+fn busy(now: Instant, messages: usize) -> Connection {
+    let in_flight_max = Volume { messages: 2, bytes: 2500 };
+    let mut connection = open(now, Limits { in_flight_max, ..limit_values() });
+    for number in 0..messages {
+        assert!(connection.wants_input());
+        assert_eq!(connection.on_message(now, message(ONE)).is_some(), number < 2);
+    }
+    connection
+}
+
+/// The backend answers until no message waits. Returns how many were dispatched.
+fn handle_waiting(now: Instant, connection: &mut Connection) -> usize {
+    let next = || {
+        connection.on_handled(now, ONE);
+        connection.poll_message(now, || false)
+    };
+    std::iter::from_fn(next).count()
+}
+
+fn discarded(actions: &[Action]) -> usize {
+    let count = |action: &Action| match action {
+        Action::Discard(discarded) => discarded.messages.len(),
+        _ => 0,
+    };
+    actions.iter().map(count).sum()
+}
+
+fn drained() -> CloseCause {
+    CloseCause::Drained(close_frame(1012))
+}
+
+#[test]
+fn a_planned_close_waits_for_replies_and_dispatches_a_message_that_crosses_it() {
+    let now = Instant::now();
+    let shed = CloseCause::Shed(close_frame(1012));
+    for cause in [drained(), shed, CloseCause::Lifetime, CloseCause::Idle] {
+        let mut connection = busy(now, 5);
+        connection.close(now, cause.clone());
+        assert_eq!(handle_waiting(now, &mut connection), 3);
+        connection.on_all_read(now);
+        assert_eq!(drain(&mut connection), [], "the last call still runs");
+        connection.on_handled(now, ONE);
+        connection.on_all_read(now);
+        assert_eq!(drain(&mut connection), [Action::SendClose(cause.frame())]);
+        assert!(connection.on_message(now, message(ONE)).is_some());
+        connection.on_input_ended(now, CloseCause::ByClient(None));
+        assert_eq!(drain(&mut connection), [retired(cause), Action::Drop]);
+    }
+}
+
+#[test]
+fn a_client_that_never_pauses_cannot_hold_a_close() {
+    let start = Instant::now();
+    let mut connection = busy(start, 2);
+    let mut seen = Vec::new();
+    for second in 0..100 {
+        let now = start + Duration::from_secs(second);
+        connection.close(now, drained());
+        connection.handle_timeout(now);
+        connection.on_handled(now, ONE);
+        connection.poll_message(now, || false);
+        for _ in 0..10 {
+            if connection.wants_input() {
+                connection.on_message(now, message(ONE));
+            }
+        }
+        seen.extend(drain(&mut connection).into_iter().map(|action| (second, action)));
+    }
+    seen.dedup_by(|later, earlier| later.1 == earlier.1);
+    let expected = [
+        (30, Action::SendClose(drained().frame())),
+        (60, Action::Discard(Undispatched::of(message(ONE)))),
+        (65, retired(drained())),
+        (65, Action::Drop),
+    ];
+    assert_eq!(seen, expected);
+}
+
+#[test]
+fn a_failed_write_ends_only_the_output_however_slow_the_backend_is() {
+    let start = Instant::now();
+    let mut connection = busy(start, 6);
+    connection.on_output_failed(start);
+    assert_eq!(drain(&mut connection), [Action::EndOutput]);
+    assert_eq!((connection.wants_input(), connection.poll_timeout()), (false, None));
+    let now = start + LIFETIME;
+    assert_eq!(handle_waiting(now, &mut connection), 4);
+    connection.handle_timeout(now);
+    assert!(connection.on_message(now, message(ONE)).is_some());
+    let left = CloseCause::ByClient(Some(close_frame(1001)));
+    connection.on_input_ended(now, left.clone());
+    assert_eq!(drain(&mut connection), [retired(left), Action::Drop]);
+}
+
+#[test]
+fn a_backends_close_stops_the_input_at_any_moment_of_another_end() {
+    let now = Instant::now();
+    let ends: [fn(&mut Connection, Instant); 5] = [
+        |_, _| (),
+        |connection, now| connection.close(now, drained()),
+        |connection, now| connection.close(now, CloseCause::TooSlow),
+        |connection, now| connection.on_output_failed(now),
+        |connection, now| connection.on_input_ended(now, CloseCause::Lost),
+    ];
+    for end in ends {
+        let mut connection = busy(now, 5);
+        end(&mut connection, now);
+        connection.close(now, CloseCause::ByBackend(close_frame(4000)));
+        assert_eq!(handle_waiting(now, &mut connection), 0);
+        assert_eq!(connection.on_message(now, message(ONE)), None);
+        assert_eq!(discarded(&drain(&mut connection)), 4);
+    }
+}
+
+#[test]
+fn a_close_does_not_extend_the_credentials() {
+    let start = Instant::now();
+    for closed_for in [Duration::ZERO, FINISHING] {
+        let mut connection = busy(start, 5);
+        let expires_at = start + closed_for + CLOSING / 2;
+        connection.expire_at(expires_at);
+        connection.close(start, drained());
+        connection.handle_timeout(start + closed_for);
+        assert_eq!(connection.poll_timeout(), Some(expires_at));
+        connection.handle_timeout(expires_at);
+        assert_eq!(discarded(&drain(&mut connection)), 3);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        cases: 2000,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn each_message_is_dispatched_in_order_or_discarded(
+        steps in prop::collection::vec(0..32_u8, 0..80),
+        is_recoverable: bool,
+    ) {
+        let mut now = Instant::now();
+        let mut connection = busy(now, 0);
+        if is_recoverable {
+            connection.allow_recovery();
+        }
+        let mut sent = Vec::new();
+        let mut dispatched = Vec::new();
+        let mut handled = 0;
+        let mut may_discard = false;
+        // In the end, the client leaves and the backend answers.
+        for step in steps.into_iter().chain([0]).chain([10; 8]) {
+            match step {
+                0 => connection.on_input_ended(now, CloseCause::ByClient(None)),
+                1 => connection.on_output_failed(now),
+                2 | 3 => connection.close(now, drained()),
+                4 => connection.close(now, CloseCause::MessageTooBig),
+                5 => {
+                    may_discard = true;
+                    connection.close(now, CloseCause::Fenced);
+                }
+                6 | 7 => {
+                    may_discard |= connection.close_cause().is_some();
+                    now = connection.poll_timeout().unwrap_or(now).max(now);
+                    connection.handle_timeout(now);
+                }
+                8 | 9 => connection.on_all_read(now),
+                10..18 if handled < dispatched.len() => {
+                    handled += 1;
+                    connection.on_handled(now, ONE);
+                }
+                18.. if connection.wants_input() => {
+                    let message = Message::text(format!("{:10}", sent.len()));
+                    sent.push(message.clone());
+                    dispatched.extend(connection.on_message(now, message));
+                }
+                _ => (),
+            }
+            dispatched.extend(std::iter::from_fn(|| connection.poll_message(now, || false)));
+            prop_assert!(dispatched.len() - handled <= 2);
+        }
+        connection.end_absence();
+        let actions = drain(&mut connection);
+        prop_assert!(sent.starts_with(&dispatched));
+        prop_assert_eq!(dispatched.len() + discarded(&actions), sent.len());
+        prop_assert!(may_discard || dispatched == sent);
+        prop_assert_eq!(actions.last(), Some(&Action::Drop));
+    }
+}

@@ -1,0 +1,77 @@
+//! Reports the messages that reach no backend because their connection or this node has ended.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use posthorn_api_gateway::failures::FailureReason;
+use posthorn_integration::Gate;
+use posthorn_routing::stages::Stage;
+use posthorn_runtime::telemetry::Metrics;
+use posthorn_types::connection_info::ConnectionInfo;
+use tokio::sync::Notify;
+use tracing::{info, warn};
+
+pub struct Dropped {
+    metrics: Arc<Metrics>,
+    /// The node is about to exit, so a call that began now could not finish.
+    is_stopped: AtomicBool,
+    stopped: Notify,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DropCause {
+    Closed,
+    NotOwner,
+    Stopping,
+}
+
+impl Dropped {
+    pub fn new(metrics: Arc<Metrics>) -> Dropped {
+        Dropped { metrics, is_stopped: AtomicBool::new(false), stopped: Notify::new() }
+    }
+
+    pub fn stop_calls(&self) {
+        self.is_stopped.store(true, Ordering::SeqCst);
+        self.stopped.notify_waiters();
+    }
+
+    /// Waits until the call for a message may begin, or never will.
+    pub(super) async fn pass(&self, gate: &dyn Gate) -> Result<(), DropCause> {
+        let stopped = self.stopped.notified();
+        if self.is_stopped.load(Ordering::SeqCst) {
+            return Err(DropCause::Stopping);
+        }
+        tokio::select! {
+            biased;
+            is_owner = gate.wait() => is_owner.then_some(()).ok_or(DropCause::NotOwner),
+            () = stopped => Err(DropCause::Stopping),
+        }
+    }
+
+    /// `route` is empty if none was selected yet.
+    pub fn report(
+        &self,
+        stage: Option<&Arc<Stage>>,
+        info: &ConnectionInfo,
+        route: &str,
+        cause: DropCause,
+    ) {
+        let error = match cause {
+            DropCause::Closed => "the connection was closed",
+            DropCause::NotOwner => "this node no longer owns the connection",
+            DropCause::Stopping => "the node is stopping, and cannot wait for the backend",
+        };
+        self.metrics.edge.messages_dropped.increment(1);
+        if let Some(stage) = stage {
+            stage.on_rejected(info, route, FailureReason::Dropped, error);
+        }
+        let api = &info.endpoint.api_id;
+        let connection = info.connection;
+        // Metrics and failures end with the process.
+        if cause == DropCause::Stopping {
+            warn!(%api, route, %connection, error, "dropped a client's message");
+        } else {
+            info!(%api, route, %connection, error, "dropped a client's message");
+        }
+    }
+}
