@@ -12,17 +12,19 @@ use posthorn_auth::identity_source::IdentitySource;
 use posthorn_config::api::{AuthorizerSettings, AuthorizerTarget};
 use serde::Deserialize;
 
-use crate::call_context::Caller;
-use crate::call_trace::{CallTrace, end_http};
+use crate::call_context::{Attempts, Caller};
+use crate::call_trace::end_http;
 use crate::concurrency::ConcurrencyLimiter;
 use crate::http_client::USER_AGENT;
 use crate::lambda::Invoked;
+use crate::socket_share::SocketShare;
 use crate::{CallError, Clients, within};
 
 pub struct Authorizer {
     target: AuthorizerTarget,
     timeout: Option<Duration>,
     limiter: ConcurrencyLimiter,
+    share: SocketShare,
     /// Values that a request must have before the authorizer is called.
     pub identity_sources: Vec<IdentitySource>,
     clients: Clients,
@@ -43,19 +45,27 @@ impl Authorizer {
         let AuthorizerSettings { target, timeout, identity_sources, limits } = settings.clone();
         // The edge already limits the number of handshakes.
         let limiter = ConcurrencyLimiter::new(limits, Gauge::noop());
-        Authorizer { target, timeout, limiter, identity_sources, clients: clients.clone() }
+        let share = clients.egress.share();
+        Authorizer { target, timeout, limiter, share, identity_sources, clients: clients.clone() }
     }
 
     pub async fn ask(
         &self,
         event: &AuthorizerEvent<'_>,
     ) -> Result<AuthorizerAnswer, AuthorizerError> {
+        let attempts = Attempts::default();
+        let caller = Caller {
+            trace: event.into(),
+            gate: None,
+            idempotency_key: None,
+            share: &self.share,
+            attempts: &attempts,
+        };
         let asked = async {
             let _permit = self.limiter.take().await.map_err(|error| failed(&error))?;
             match &self.target {
                 AuthorizerTarget::Lambda(function) => {
                     let payload = event.to_json().into();
-                    let caller = Caller { trace: event.into(), gate: None, idempotency_key: None };
                     let invoked = self.clients.aws.invoke(function, payload, &[], caller).await;
                     match invoked.map_err(|error| failed(&error))? {
                         Invoked::Returned(answer) => Ok(answer),
@@ -68,8 +78,8 @@ impl Authorizer {
                         .header("user-agent", USER_AGENT)
                         .body(Full::new(Bytes::from(event.to_json())))
                         .map_err(|error| AuthorizerError::Failed(error.to_string()))?;
-                    let span = CallTrace::from(event).begin_http(&mut request, false);
-                    let answered = self.clients.http.send(request, None).await;
+                    let span = caller.trace.begin_http(&mut request, false);
+                    let answered = self.clients.http.call(request, caller).await;
                     end_http(span, &answered);
                     let answer = answered.map_err(|error| failed(&error))?;
                     match answer.status {
@@ -82,9 +92,8 @@ impl Authorizer {
                 }
             }
         };
-        let answer = within(self.timeout, asked).await.map_err(|timeout| {
-            AuthorizerError::Failed(CallError::TimedOut(timeout).to_string())
-        })??;
+        let answer = within(self.timeout, asked).await;
+        let answer = answer.map_err(|timeout| failed(&attempts.timed_out(timeout)))??;
         AuthorizerAnswer::parse(&answer).map_err(|error| AuthorizerError::Failed(error.to_string()))
     }
 }

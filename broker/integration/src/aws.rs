@@ -47,7 +47,7 @@ impl AwsClient {
     }
 
     pub(super) async fn send(&self, request: AwsRequest<'_>) -> Result<HttpAnswer, CallError> {
-        let refused = |error: &dyn fmt::Display| CallError::NotCalled(error.to_string());
+        let refused = |error: &dyn fmt::Display| CallError::Unreachable(error.to_string());
         let caller = request.caller;
         let keys = self.settings.credentials.as_ref().map(Credentials::as_signer);
         // Local emulators need no credentials, and looking for some takes seconds.
@@ -62,7 +62,7 @@ impl AwsClient {
         let signed = AwsClient::signed(request, keys.or(of_role).as_ref());
         let mut request = signed.map_err(|error| refused(&error))?;
         let span = caller.trace.begin_http(&mut request, true);
-        let answered = self.http.send(request, caller.gate).await;
+        let answered = self.http.call(request, caller).await;
         end_http(span, &answered);
         answered
     }

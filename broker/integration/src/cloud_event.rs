@@ -99,7 +99,7 @@ pub(super) async fn call(
             // It is repeated for much longer, and by any node.
             _ if matches!(event, Event::Disconnect(_)) => None,
             Ok(answer) => retries.on_status(answer.status),
-            Err(CallError::NotCalled(_)) => retries.on_unreachable(),
+            Err(CallError::Unreachable(_)) => retries.on_unreachable(),
             Err(_) => None,
         };
         match wait {

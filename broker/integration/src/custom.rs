@@ -96,8 +96,9 @@ async fn send(
             let answer =
                 clients.aws.call_service(method, address, payload, &mapped, caller).await?;
             let failure = (answer.status >= 400).then(|| {
-                let (name, status) = (address.service.name, answer.status);
-                CallError::Failed(format!("{name}: {status}: {}", excerpt(&answer.body)))
+                let status = answer.status;
+                let text = format!("{}: {status}: {}", address.service.name, excerpt(&answer.body));
+                CallError::ServiceError { status, text }
             });
             let (status, headers, body) = answer.into_unencoded_parts()?;
             Ok(Answered { status, headers, body, failure })

@@ -27,6 +27,7 @@ use tower_service::Service;
 use crate::addresses::{Silent, arrange, chance, leap};
 use crate::forward_proxy::ForwardProxy;
 use crate::names::Names;
+use crate::socket_share::{SocketShare, SocketShares};
 use crate::sockets::{Socket, Sockets};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,6 +50,7 @@ struct Rules {
     denied: DeniedAddresses,
     own_listeners: Vec<SocketAddr>,
     sockets: Sockets,
+    shares: Arc<SocketShares>,
     names: Names,
     silent: Silent,
 }
@@ -79,8 +81,14 @@ impl EgressPolicy {
         own_listeners: Vec<SocketAddr>,
         connections_max: usize,
     ) -> EgressPolicy {
-        let (sockets, names) = (Sockets::new(connections_max), Names::default());
-        let rules = Rules { denied, own_listeners, sockets, silent: Silent::default(), names };
+        let rules = Rules {
+            denied,
+            own_listeners,
+            sockets: Sockets::new(connections_max),
+            shares: SocketShares::new(connections_max),
+            names: Names::default(),
+            silent: Silent::default(),
+        };
         EgressPolicy {
             rules: Arc::new(rules),
             tls: Arc::new(Arc::<BackendTls>::default().client_config()),
@@ -113,6 +121,11 @@ impl EgressPolicy {
     /// Maximum number of idle connections to one host.
     pub(super) fn idle_connections_max(&self) -> usize {
         self.rules.sockets.idle_max()
+    }
+
+    /// A share of the connections for a new integration or authorizer.
+    pub(super) fn share(&self) -> SocketShare {
+        self.rules.shares.share()
     }
 
     pub(super) fn connector(&self) -> Connector {

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use h2::Reason;
 use hyper::Uri;
 use hyper::http::uri::PathAndQuery;
+use posthorn_api_gateway::call::Reach;
 use posthorn_api_gateway::event::proxy::Event;
 use posthorn_proto::v1::handle_event_request::Event as WireEvent;
 use posthorn_proto::v1::handle_event_response::Payload as Reply;
@@ -24,11 +24,14 @@ use tonic::transport::Channel;
 use tonic::{Code, Extensions, Status};
 use tonic_prost::prost::Message as _;
 
+use crate::call_context::Attempts;
 use crate::call_trace::CallTrace;
 use crate::channels::{Channels, TURNS_MAX};
 use crate::egress::EgressPolicy;
 use crate::event_codec::EventCodec;
 use crate::gate::{self, Gate};
+use crate::grpc_status::{error_of, is_unhandled};
+use crate::http_client::origin;
 use crate::{Answer, CallError};
 
 /// Attempts of one call that may find the backend unavailable.
@@ -41,13 +44,21 @@ const ANSWER_BYTES_MAX: usize = 6 * 1024 * 1024;
 
 pub(super) struct Grpc {
     channels: Channels,
+    /// The backend's address, for errors.
+    origin: String,
+}
+
+/// A message that waits for a connection to take it. Dropping this withdraws the message.
+struct Offer<'a> {
+    attempts: &'a Attempts,
+    told: oneshot::Receiver<Result<(), CallError>>,
 }
 
 type Answered = Result<tonic::Response<HandleEventResponse>, Status>;
 
 impl Grpc {
     pub(super) fn new(uri: &Uri, egress: &EgressPolicy) -> Grpc {
-        Grpc { channels: Channels::new(uri, egress) }
+        Grpc { channels: Channels::new(uri, egress), origin: origin(uri) }
     }
 
     pub(super) async fn call(
@@ -55,6 +66,7 @@ impl Grpc {
         event: &Event<'_>,
         gate: Arc<dyn Gate>,
         deadline: Option<Instant>,
+        attempts: &Attempts,
     ) -> Result<Answer, CallError> {
         self.channels.gather().await;
         let mut request = tonic::Request::new(Bytes::from(request_of(event).encode_to_vec()));
@@ -62,7 +74,7 @@ impl Grpc {
             request.set_timeout(rounded_up(deadline.saturating_duration_since(Instant::now())));
         }
         let mut span = CallTrace::from(event).begin_grpc(&PATH[1..], &mut request);
-        let answered = self.send(request, gate).await?;
+        let answered = self.send(request, gate, attempts).await?;
         if let Some(span) = span.recording() {
             let code = answered.as_ref().map_or_else(Status::code, |_| Code::Ok);
             span.set("rpc.response.status_code", format!("{code:?}"));
@@ -72,7 +84,8 @@ impl Grpc {
             }
         }
         drop(span);
-        answer_of(answered.map_err(|status| fault_of(&status))?.into_inner())
+        let response = answered.map_err(|status| error_of(&status, attempts.reach(), &self.origin));
+        answer_of(response?.into_inner())
     }
 
     /// Tries another connection if the message has certainly not reached a handler.
@@ -80,29 +93,52 @@ impl Grpc {
         &self,
         request: tonic::Request<Bytes>,
         gate: Arc<dyn Gate>,
+        attempts: &Attempts,
     ) -> Result<Answered, CallError> {
         let (metadata, _, message) = request.into_parts();
-        let mut attempts = 0;
+        let mut count = 0;
         let mut failures = 0;
         loop {
-            attempts += 1;
+            count += 1;
             gate::pass(&*gate).await?;
             let call = self.channels.begin_call();
             let request =
                 tonic::Request::from_parts(metadata.clone(), Extensions::new(), message.clone());
-            let (answered, is_taken) = send_once(call.channel(), request, gate.clone()).await?;
+            let (answered, is_taken) =
+                send_once(call.channel(), request, gate.clone(), attempts).await?;
             match &answered {
                 Err(status) if is_unhandled(status, is_taken) => {
                     call.on_broken();
                     failures += usize::from(status.code() == Code::Unavailable);
-                    if failures < FAILURES_MAX && attempts < ATTEMPTS_MAX {
+                    if failures < FAILURES_MAX && count < ATTEMPTS_MAX {
                         continue;
                     }
                 }
-                Err(status) if status.code() == Code::Unavailable || status.source().is_some() => {}
-                _ => call.on_answered(),
+                Err(status) if status.code() == Code::Unavailable || status.source().is_some() => {
+                    attempts.on_ended(Reach::Unknown);
+                }
+                _ => {
+                    attempts.on_ended(Reach::Answered);
+                    call.on_answered();
+                }
             }
             return Ok(answered);
+        }
+    }
+}
+
+impl Offer<'_> {
+    /// The first call returns whether a connection has taken the message. None can take it later.
+    fn end(&mut self) -> Result<bool, CallError> {
+        self.told.close();
+        Ok(self.told.try_recv().ok().transpose()?.is_some())
+    }
+}
+
+impl Drop for Offer<'_> {
+    fn drop(&mut self) {
+        if matches!(self.end(), Ok(true)) {
+            self.attempts.on_ended(Reach::Unknown);
         }
     }
 }
@@ -118,9 +154,10 @@ async fn send_once(
     channel: Channel,
     request: tonic::Request<Bytes>,
     gate: Arc<dyn Gate>,
+    attempts: &Attempts,
 ) -> Result<(Answered, bool), CallError> {
-    // Closing the receiver withdraws the message, also that of a call that has timed out.
-    let (tell, mut told) = oneshot::channel();
+    let (tell, told) = oneshot::channel();
+    let mut offer = Offer { attempts, told };
     let request = request.map(|message| {
         let passed = async move {
             let passed = gate::pass(&*gate).await;
@@ -137,19 +174,7 @@ async fn send_once(
         Ok(()) => client.client_streaming(request, path, EventCodec).await,
         Err(error) => Err(Status::from_error(error.into())),
     };
-    told.close();
-    let is_taken = told.try_recv().ok().transpose()?.is_some();
-    Ok((answered, is_taken))
-}
-
-/// A status without a source is the server's answer. A server that shuts down names the streams that it has not begun.
-fn is_unhandled(status: &Status, is_taken: bool) -> bool {
-    let is_refused = |error: &h2::Error| {
-        let reason = if error.is_go_away() { Reason::NO_ERROR } else { Reason::REFUSED_STREAM };
-        error.is_remote() && error.reason() == Some(reason)
-    };
-    let mut causes = std::iter::successors(status.source(), |&error| error.source());
-    causes.any(|error| !is_taken || error.downcast_ref().is_some_and(is_refused))
+    Ok((answered, offer.end()?))
 }
 
 fn request_of(event: &Event<'_>) -> HandleEventRequest {
@@ -246,15 +271,6 @@ fn answer_of(response: HandleEventResponse) -> Result<Answer, CallError> {
     Ok(Answer::new(status, headers, body))
 }
 
-fn fault_of(status: &Status) -> CallError {
-    let text = format!("{:?}: {}", status.code(), status.message());
-    match status.code() {
-        // The server does not implement the method.
-        Code::Unimplemented => CallError::NotCalled(text),
-        _ => CallError::Failed(text),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
@@ -306,7 +322,8 @@ mod tests {
             let grpc = Grpc::new(&uri, &EgressPolicy::default());
             let gate = Arc::new(Switch(Step::Write.into()));
             let request = tonic::Request::new(Bytes::new());
-            let mut sent = std::pin::pin!(grpc.send(request, gate.clone()));
+            let attempts = Attempts::default();
+            let mut sent = std::pin::pin!(grpc.send(request, gate.clone(), &attempts));
             assert!(sent.as_mut().now_or_never().is_none(), "there is no connection yet");
             *gate.0.lock() = step;
             let is_withdrawn = matches!(sent.await, Err(CallError::Withdrawn));
@@ -340,7 +357,7 @@ mod tests {
             (Grpc::new(&uri, &EgressPolicy::default()), Arc::new(Switch(Step::Write.into())));
         let call = async || {
             let request = tonic::Request::new(Bytes::new());
-            grpc.send(request, gate.clone()).await.unwrap().unwrap();
+            grpc.send(request, gate.clone(), &Attempts::default()).await.unwrap().unwrap();
         };
         stream::iter(0..CALLS).for_each_concurrent(8, |_| call()).await;
         assert_eq!(calls.load(Ordering::Relaxed), CALLS);
@@ -367,7 +384,10 @@ mod tests {
         });
         let grpc = Grpc::new(&uri, &EgressPolicy::default());
         let request = tonic::Request::new(Bytes::new());
-        grpc.send(request, Arc::new(Switch(Step::Write.into()))).await.unwrap().unwrap();
+        grpc.send(request, Arc::new(Switch(Step::Write.into())), &Attempts::default())
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(calls.load(Ordering::Relaxed), 1);
     }
 
@@ -388,7 +408,7 @@ mod tests {
             let egress = EgressPolicy::default().with(&tls, ForwardProxy::default());
             let (grpc, gate) = (Grpc::new(&uri, &egress), Arc::new(Switch(Step::Write.into())));
             let request = tonic::Request::new(Bytes::new());
-            grpc.send(request, gate).await.unwrap().unwrap_err().code()
+            grpc.send(request, gate, &Attempts::default()).await.unwrap().unwrap_err().code()
         };
         let trusted = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&trusted, own.cert.pem()).unwrap();

@@ -5,18 +5,20 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::{HeaderMap, Request, Uri};
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
 use hyper_util::rt::TokioTimer;
+use posthorn_api_gateway::call::Reach;
 use posthorn_api_gateway::media_type::MediaType;
 use posthorn_base::batch::OnCurrent;
 use posthorn_types::connection::message::{Message, MessageKind};
 use posthorn_types::text;
 
 use crate::CallError;
+use crate::call_context::{Attempts, Caller};
 use crate::egress::{Connector, EgressPolicy};
 use crate::gate::{self, Gate, Outgoing};
 use crate::sockets::Wear;
@@ -43,6 +45,15 @@ pub(super) struct HttpAnswer {
     pub(super) body: Bytes,
 }
 
+/// A request in progress. Dropping it reports how far it got.
+struct Attempt<'a> {
+    attempts: &'a Attempts,
+    /// The client sets this before it passes the request to a connection's task.
+    connection: CaptureConnection,
+    /// Set once the result proves it.
+    reach: Option<Reach>,
+}
+
 impl HttpClient {
     pub fn new(egress: &EgressPolicy) -> HttpClient {
         let https = egress.https().enable_http1().wrap_connector(egress.connector());
@@ -54,6 +65,16 @@ impl HttpClient {
             .retry_canceled_requests(true)
             .build(https);
         HttpClient { client }
+    }
+
+    /// Sends a request of an integration or an authorizer.
+    pub(super) async fn call(
+        &self,
+        request: Request<Full<Bytes>>,
+        caller: Caller<'_>,
+    ) -> Result<HttpAnswer, CallError> {
+        let _permit = caller.share.take().await?;
+        self.exchange(request, caller.gate, BODY_BYTES_MAX, caller.attempts).await
     }
 
     /// Limits the size of the response's body to that of a reply.
@@ -68,26 +89,56 @@ impl HttpClient {
     /// Limits the size of the response's body.
     pub(super) async fn send_for(
         &self,
-        mut request: Request<Full<Bytes>>,
+        request: Request<Full<Bytes>>,
         gate: Option<&dyn Gate>,
         body_bytes_max: usize,
     ) -> Result<HttpAnswer, CallError> {
-        let (uri, connection) = (request.uri().clone(), capture_connection(&mut request));
+        self.exchange(request, gate, body_bytes_max, &Attempts::default()).await
+    }
+
+    async fn exchange(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        gate: Option<&dyn Gate>,
+        body_bytes_max: usize,
+        attempts: &Attempts,
+    ) -> Result<HttpAnswer, CallError> {
+        let uri = request.uri().clone();
+        let connection = capture_connection(&mut request);
+        let mut attempt = Attempt { attempts, connection, reach: None };
         let (head, body) = request.into_parts();
         let begin = |body| self.client.request(Request::from_parts(head, body));
         let response = gate::send(gate, body, begin).await?.map_err(|error| {
             let text = format!("{}: {}", origin(&uri), root_cause(&error));
-            if error.is_connect() { CallError::NotCalled(text) } else { CallError::Failed(text) }
+            if !error.is_connect() {
+                return CallError::Interrupted(text);
+            }
+            attempt.reach = Some(Reach::NotCalled);
+            CallError::Unreachable(text)
         })?;
         let (head, body) = response.into_parts();
         if let Some(wear) = head.extensions.get() {
-            retire_in_time(connection, wear, &head.headers);
+            retire_in_time(attempt.connection.clone(), wear, &head.headers);
         }
-        let body = Limited::new(body, body_bytes_max).collect().await;
-        let body = body
-            .map_err(|error| CallError::Failed(format!("{}: {error}", origin(&uri))))?
-            .to_bytes();
-        Ok(HttpAnswer { status: head.status.as_u16(), headers: head.headers, body })
+        let body = Limited::new(body, body_bytes_max).collect().await.map_err(|error| {
+            let text = format!("{}: {error}", origin(&uri));
+            if error.is::<LengthLimitError>() {
+                CallError::Unreadable(text)
+            } else {
+                CallError::Interrupted(text)
+            }
+        })?;
+        let status = head.status.as_u16();
+        attempt.reach = Some(Reach::of_status(status));
+        Ok(HttpAnswer { status, headers: head.headers, body: body.to_bytes() })
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if self.connection.connection_metadata().is_some() {
+            self.attempts.on_ended(self.reach.unwrap_or(Reach::Unknown));
+        }
     }
 }
 
@@ -164,7 +215,7 @@ fn owned(headers: &HeaderMap) -> Vec<(String, String)> {
 }
 
 /// For errors. The path of a webhook may be its secret.
-fn origin(uri: &Uri) -> String {
+pub(super) fn origin(uri: &Uri) -> String {
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     format!("{}://{authority}", uri.scheme_str().unwrap_or_default())
 }
@@ -175,7 +226,7 @@ pub(super) fn plain(uri: &Uri) -> String {
 }
 
 /// The innermost error. The HTTP client's own messages contain few details.
-fn root_cause(error: &dyn std::error::Error) -> String {
+pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
         cause = source;

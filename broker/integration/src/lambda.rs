@@ -57,9 +57,13 @@ impl AwsClient {
             200 | 202 | 204 => Ok(Invoked::Returned(answer.body)),
             status => {
                 let text = format!("{}: {status}: {}", function.as_str(), excerpt(&answer.body));
-                // The call was rejected before the function ran.
-                let is_refusal = matches!(status, 400..=499);
-                Err(if is_refusal { CallError::NotCalled(text) } else { CallError::Failed(text) })
+                // The call was rejected before the function ran. A proxy may send 408 later.
+                let is_refusal = matches!(status, 400..=499) && status != 408;
+                Err(if is_refusal {
+                    CallError::Declined(text)
+                } else {
+                    CallError::Interrupted(text)
+                })
             }
         }
     }
@@ -76,7 +80,7 @@ impl AwsClient {
             endpoint.split('?').next().unwrap_or_default().trim_end_matches('/'),
             function.replace(':', "%3A").replace('$', "%24")
         );
-        uri.parse::<Uri>().map_err(|error| CallError::NotCalled(error.to_string()))
+        uri.parse::<Uri>().map_err(|error| CallError::Unreachable(error.to_string()))
     }
 
     /// Sends the whole event to a function, which replies with a status, headers and a body.

@@ -19,12 +19,14 @@ mod event_codec;
 pub mod forward_proxy;
 mod gate;
 mod grpc;
+mod grpc_status;
 mod http;
 mod http_client;
 pub mod key_sets;
 mod lambda;
 mod mock;
 mod names;
+mod socket_share;
 mod sockets;
 mod webhook_id;
 
@@ -32,6 +34,8 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+pub use posthorn_api_gateway::call::CallError;
+use posthorn_api_gateway::call::{CallEnd, Reach};
 use posthorn_api_gateway::event::proxy::Event;
 use posthorn_api_gateway::mapping::facts::Facts;
 use posthorn_api_gateway::mapping::parameters::{Mapped, RequestParameters};
@@ -45,7 +49,7 @@ use posthorn_types::message::content::{Content, ContentError, DataType, Metadata
 
 pub use crate::authorizer::{Authorizer, AuthorizerError};
 use crate::aws::AwsClient;
-use crate::call_context::Caller;
+use crate::call_context::{Attempts, Caller};
 use crate::concurrency::ConcurrencyLimiter;
 use crate::egress::EgressPolicy;
 pub use crate::gate::Gate;
@@ -53,6 +57,7 @@ use crate::grpc::Grpc;
 use crate::http::HttpTarget;
 use crate::http_client::HttpClient;
 use crate::key_sets::KeySets;
+use crate::socket_share::SocketShare;
 
 /// The clients that all integrations of a node share.
 #[derive(Clone)]
@@ -72,7 +77,9 @@ pub struct Integration {
     /// The connections of a gRPC integration, from its first call on. Other kinds share those of `clients`.
     grpc: OnceLock<Grpc>,
     timeout: Option<Duration>,
+    concurrency_max: usize,
     limiter: ConcurrencyLimiter,
+    share: SocketShare,
     metrics: Arc<Metrics>,
 }
 
@@ -140,42 +147,10 @@ impl Answer {
     }
 }
 
-/// The reason why a call failed.
-#[derive(Debug, thiserror::Error)]
-pub enum CallError {
-    /// Not called.
-    #[error("the concurrency limit is reached, and the queue is full")]
-    Overloaded,
-    /// Not called.
-    #[error("timed out after {} ms in the queue: the concurrency limit is reached", .0.as_millis())]
-    QueuedTooLong(Duration),
-    /// Not called.
-    #[error("{0}")]
-    NotCalled(String),
-    /// Not called, or not called again.
-    #[error("this node no longer has the connection")]
-    Withdrawn,
-    /// Not called: the event could not be converted to a request.
-    #[error("{0}")]
-    NotMapped(String),
-    /// Not called: the message matches no template, and the definition rejects such messages.
-    #[error("no request template matches this message")]
-    NoTemplate,
-    /// May have been called.
-    #[error("no answer within {} ms", .0.as_millis())]
-    TimedOut(Duration),
-    /// May have been called.
-    #[error("{0}")]
-    Failed(String),
-    /// Called: the function ran and failed.
-    #[error("{0}")]
-    FunctionError(String),
-    /// Called, and the backend reported an error.
-    #[error("the backend answered with status {0}")]
-    ErrorStatus(u16),
-    /// Called, but the reply is invalid.
-    #[error("{0}")]
-    BadAnswer(String),
+/// The result of a call, and how far its attempts got.
+pub struct CallReport {
+    pub result: Result<Answer, CallError>,
+    pub reach: Reach,
 }
 
 impl Clients {
@@ -206,48 +181,18 @@ impl Clients {
     }
 }
 
-impl CallError {
-    /// The HTTP status for this error.
-    pub fn status(&self) -> u16 {
-        match self {
-            CallError::Overloaded | CallError::QueuedTooLong(_) | CallError::Withdrawn => 503,
-            CallError::NotCalled(_) | CallError::Failed(_) | CallError::FunctionError(_) => 502,
-            CallError::NotMapped(_) | CallError::ErrorStatus(_) | CallError::BadAnswer(_) => 500,
-            CallError::NoTemplate => 415,
-            CallError::TimedOut(_) => 504,
-        }
-    }
-
-    /// The reason for traces. It never quotes the client or the backend, and the log has the details.
-    pub fn summary(&self) -> String {
-        match self {
-            CallError::Overloaded
-            | CallError::QueuedTooLong(_)
-            | CallError::Withdrawn
-            | CallError::NoTemplate
-            | CallError::ErrorStatus(_)
-            | CallError::TimedOut(_) => self.to_string(),
-            CallError::NotCalled(_) => "the backend could not be called".to_owned(),
-            CallError::NotMapped(_) => "the event could not be converted to a request".to_owned(),
-            CallError::Failed(_) => "the call of the backend failed".to_owned(),
-            CallError::FunctionError(_) => "the function failed".to_owned(),
-            CallError::BadAnswer(_) => "the backend's answer is invalid".to_owned(),
-        }
+impl CallReport {
+    pub fn end(&self) -> CallEnd<'_> {
+        CallEnd::new(self.reach, self.result.as_ref().map(|answer| answer.status))
     }
 
     fn label(&self) -> Called {
-        match self {
-            CallError::Overloaded => Called::Overloaded,
-            CallError::QueuedTooLong(_) => Called::QueuedTooLong,
-            CallError::TimedOut(_) => Called::TimedOut,
-            CallError::NotCalled(_)
-            | CallError::Withdrawn
-            | CallError::NotMapped(_)
-            | CallError::NoTemplate
-            | CallError::Failed(_)
-            | CallError::FunctionError(_)
-            | CallError::ErrorStatus(_)
-            | CallError::BadAnswer(_) => Called::Failed,
+        match self.end().status() {
+            Ok(_) => Called::Answered,
+            Err(CallError::Overloaded) => Called::Overloaded,
+            Err(CallError::QueuedTooLong(_)) => Called::QueuedTooLong,
+            Err(CallError::TimedOut(_) | CallError::NotSentInTime(_)) => Called::TimedOut,
+            Err(_) => Called::Failed,
         }
     }
 }
@@ -273,6 +218,8 @@ impl Integration {
             clients: clients.clone(),
             grpc: OnceLock::new(),
             timeout: settings.timeout,
+            concurrency_max: settings.limits.concurrency_max,
+            share: clients.egress.share(),
             limiter: ConcurrencyLimiter::new(settings.limits, metrics.integrations.waiting.clone()),
             metrics,
         }
@@ -297,6 +244,14 @@ impl Integration {
         self.kind.function().is_some()
     }
 
+    /// How many calls can be in progress at once. With HTTP/1.1, each needs a connection.
+    pub fn concurrency(&self) -> usize {
+        if matches!(self.kind, IntegrationKind::Grpc { .. }) {
+            return self.concurrency_max;
+        }
+        self.concurrency_max.min(self.share.calls_max())
+    }
+
     /// The reply, if no backend has to be called.
     pub fn answer_now(&self, info: &ConnectionInfo, message: Option<&Message>) -> Option<Answer> {
         let IntegrationKind::Mock { response } = &self.kind else { return None };
@@ -304,26 +259,29 @@ impl Integration {
     }
 
     /// A call that a pause interrupts waits for its end, and then begins again.
-    pub async fn call(&self, event: &Event<'_>, gate: &Arc<dyn Gate>) -> Result<Answer, CallError> {
+    pub async fn call(&self, event: &Event<'_>, gate: &Arc<dyn Gate>) -> CallReport {
         if let Some(answer) = self.answer_now(event.info(), event.message()) {
-            return Ok(answer);
+            return CallReport { result: Ok(answer), reach: Reach::Answered };
         }
         let started = Instant::now();
         let in_flight = GaugeGuard::new(&self.metrics.integrations.in_flight);
+        let attempts = Attempts::default();
         let result = loop {
             // Pinned, because `within` would store the future twice.
-            let called = pin!(self.call_in_turn(event, gate));
+            let called = pin!(self.call_in_turn(event, gate, &attempts));
             match within(self.timeout, called).await {
                 Ok(Err(CallError::Withdrawn)) if gate.wait().await => (),
-                Ok(result) => break result,
-                Err(timeout) => break Err(CallError::TimedOut(timeout)),
+                Ok(Err(CallError::TimedOut(timeout))) | Err(timeout) => break Err(timeout),
+                Ok(result) => break Ok(result),
             }
         };
+        // The loop has dropped the last attempt, so nothing more can be sent.
+        let result = result.unwrap_or_else(|timeout| Err(attempts.timed_out(timeout)));
+        let report = CallReport { result, reach: attempts.reach() };
         drop(in_flight);
         self.metrics.integrations.call_seconds.record(started.elapsed());
-        let label = result.as_ref().map_or_else(CallError::label, |_| Called::Answered);
-        self.metrics.integrations.calls.at(label).increment(1);
-        result
+        self.metrics.integrations.calls.at(report.label()).increment(1);
+        report
     }
 
     /// The future of each kind is boxed. Otherwise every call would allocate and copy the size of the largest.
@@ -331,10 +289,17 @@ impl Integration {
         &self,
         event: &Event<'_>,
         gate: &Arc<dyn Gate>,
+        attempts: &Attempts,
     ) -> Result<Answer, CallError> {
         let deadline = self.timeout.map(|timeout| (Instant::now() + timeout, timeout));
         let _permit = self.limiter.take().await?;
-        let caller = Caller::new(event, &**gate);
+        let caller = Caller {
+            trace: event.into(),
+            gate: Some(&**gate),
+            idempotency_key: event.client().idempotency_key,
+            share: &self.share,
+            attempts,
+        };
         let clients = &self.clients;
         match &self.kind {
             IntegrationKind::AwsProxy { function, parameters } => {
@@ -348,16 +313,17 @@ impl Integration {
             }
             IntegrationKind::Grpc { uri } => {
                 let grpc = self.grpc.get_or_init(|| Grpc::new(uri, &clients.egress));
-                let called =
-                    Box::pin(grpc.call(event, gate.clone(), deadline.map(|(at, _)| at))).await;
+                let ends_at = deadline.map(|(at, _)| at);
+                let called = Box::pin(grpc.call(event, gate.clone(), ends_at, attempts)).await;
                 // The channel or the server may notice the deadline first. Their timers round it.
                 match (
                     called,
                     deadline.filter(|(at, _)| *at <= Instant::now() + Duration::from_millis(2)),
                 ) {
-                    (Err(CallError::Failed(_)), Some((_, timeout))) => {
-                        Err(CallError::TimedOut(timeout))
-                    }
+                    (
+                        Err(CallError::Interrupted(_) | CallError::FunctionError(_)),
+                        Some((_, timeout)),
+                    ) => Err(CallError::TimedOut(timeout)),
                     (called, _) => called,
                 }
             }

@@ -1,14 +1,10 @@
 //! Limits the open connections to backends, for all integrations, authorizers and token issuers together.
 //!
-//! Invariants:
-//!
-//! * A connection holds its permit from before the DNS lookup until its socket is closed.
-//! * No host can use the last eighth of the permits, so that one slow backend leaves some for the others.
+//! A connection holds its permit from before the DNS lookup until its socket is closed.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -19,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How long a call waits for another connection to close.
-const WAIT_MAX: Duration = Duration::from_secs(5);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A connection for HTTP/1.1 is replaced once it has had one of these numbers of calls and ages. So calls reach new pods, and
 /// few of them wait for a handshake.
@@ -37,27 +33,18 @@ pub(super) struct Wear {
 pub(super) struct Sockets {
     max: usize,
     all: Arc<Semaphore>,
-    /// Hosts with connections, each with the permits that it can still take.
-    hosts: Mutex<BTreeMap<Box<str>, Weak<Semaphore>>>,
-}
-
-/// The permit for one connection.
-#[derive(Debug)]
-pub(super) struct SocketPermit {
-    _of_all: OwnedSemaphorePermit,
-    _of_host: OwnedSemaphorePermit,
 }
 
 /// A connection that releases its permit when it is closed.
 #[derive(Debug)]
 pub struct Socket {
     stream: TcpStream,
-    _permit: SocketPermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "cannot connect to `{host}`: all {max} connections to backends are in use, or 7/8 of them by this host. \
+    "cannot connect to `{host}`: all {max} connections to backends are in use. \
      Raise the limit of open files, or make the backends faster"
 )]
 pub(super) struct TooMany {
@@ -68,7 +55,7 @@ pub(super) struct TooMany {
 impl Sockets {
     pub(super) fn new(max: usize) -> Sockets {
         let max = max.min(Semaphore::MAX_PERMITS);
-        Sockets { max, all: Arc::new(Semaphore::new(max)), hosts: Mutex::default() }
+        Sockets { max, all: Arc::new(Semaphore::new(max)) }
     }
 
     /// Maximum number of idle connections to keep for one host.
@@ -76,33 +63,14 @@ impl Sockets {
         self.max / 16
     }
 
-    pub(super) async fn take(&self, host: &str) -> Result<SocketPermit, TooMany> {
-        let of_host = self.of_host(host);
-        let taken = async {
-            // In this order, so that a call that waits for a slow host holds no permit that others could
-            // use.
-            let of_host = of_host.acquire_owned().await.ok()?;
-            let of_all = self.all.clone().acquire_owned().await.ok()?;
-            Some(SocketPermit { _of_all: of_all, _of_host: of_host })
-        };
-        let taken = tokio::time::timeout(WAIT_MAX, taken).await.ok().flatten();
-        taken.ok_or_else(|| TooMany { host: host.into(), max: self.max })
-    }
-
-    fn of_host(&self, host: &str) -> Arc<Semaphore> {
-        let mut hosts = self.hosts.lock();
-        if let Some(permits) = hosts.get(host).and_then(Weak::upgrade) {
-            return permits;
-        }
-        hosts.retain(|_, permits| permits.strong_count() > 0);
-        let permits = Arc::new(Semaphore::new(self.max - self.max / 8));
-        hosts.insert(host.into(), Arc::downgrade(&permits));
-        permits
+    pub(super) async fn take(&self, host: &str) -> Result<OwnedSemaphorePermit, TooMany> {
+        let taken = tokio::time::timeout(WAIT_MAX, self.all.clone().acquire_owned()).await;
+        taken.ok().and_then(Result::ok).ok_or_else(|| TooMany { host: host.into(), max: self.max })
     }
 }
 
 impl Socket {
-    pub(super) fn new(stream: TcpStream, permit: SocketPermit) -> Socket {
+    pub(super) fn new(stream: TcpStream, permit: OwnedSemaphorePermit) -> Socket {
         Socket { stream, _permit: permit }
     }
 }
@@ -174,29 +142,5 @@ impl AsyncWrite for Socket {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt as _;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn one_host_cannot_use_all_connections() {
-        let sockets = Sockets::new(16);
-        // None means that the call has to wait.
-        let take = |host| sockets.take(host).now_or_never().map(|permit| permit.expect("a permit"));
-        let mut held: Vec<_> = (0..14).map(|_| take("slow.test")).collect();
-        assert!(held.iter().all(Option::is_some));
-        assert!(take("slow.test").is_none());
-        held.extend(["a.test", "b.test"].map(take));
-        assert!(held.iter().all(Option::is_some));
-        assert!(take("c.test").is_none());
-        held.clear();
-        assert!(take("slow.test").is_some());
-        assert!(take("c.test").is_some());
-        assert_eq!(sockets.hosts.lock().len(), 1, "hosts without connections are removed");
     }
 }

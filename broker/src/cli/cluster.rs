@@ -195,11 +195,12 @@ fn text_of(cluster: &Cluster, is_coloured: bool) -> String {
         None => format!("no node leads in term {}", cluster.term),
     };
     let cell = cluster.cell_id.map(|cell| format!(", cell {cell}")).unwrap_or_default();
+    let of_live_nodes: u64 = cluster.nodes.iter().map(|node| node.disconnects_under_way).sum();
     let mut text = format!(
         "cluster {} ({id}){cell}: {leader}\n{}, {}\n\n",
         plain(&cluster.name),
         plural(cluster.connections, "connection"),
-        plural(cluster.orphans, "pending $disconnect call"),
+        plural(cluster.orphans + of_live_nodes, "pending $disconnect call"),
     );
     text += &nodes_of(cluster).render(is_coloured);
     text.push('\n');

@@ -222,7 +222,7 @@ const (
 	FailureReason_FAILURE_REASON_UNREACHABLE FailureReason = 3
 	// The call failed after it may have reached the backend.
 	FailureReason_FAILURE_REASON_INTERRUPTED FailureReason = 4
-	// The Lambda function ran and failed.
+	// The Lambda function or the gRPC handler ran and failed.
 	FailureReason_FAILURE_REASON_FUNCTION_ERROR FailureReason = 5
 	// The backend's response is invalid or too large.
 	FailureReason_FAILURE_REASON_INVALID_RESPONSE FailureReason = 6
@@ -232,7 +232,7 @@ const (
 	FailureReason_FAILURE_REASON_NOT_MAPPED FailureReason = 8
 	// The authorizer failed, or the issuer's keys are unavailable.
 	FailureReason_FAILURE_REASON_AUTHORIZER FailureReason = 9
-	// The backend did not respond to `$disconnect` for too long, so the call is no longer retried.
+	// A call of `$disconnect` has failed, and is no longer retried.
 	FailureReason_FAILURE_REASON_GIVEN_UP FailureReason = 10
 	// The message matches no route.
 	FailureReason_FAILURE_REASON_NO_ROUTE FailureReason = 11

@@ -63,7 +63,7 @@ pub enum FailureReason {
     NotMapped,
     /// The authorizer failed, or the keys for tokens are unavailable.
     Authorizer,
-    /// `$disconnect` was not answered for too long, and is not called again.
+    /// `$disconnect` has failed, and is not called again.
     GivenUp,
     NoRoute,
     /// The message does not match the route's model or templates.

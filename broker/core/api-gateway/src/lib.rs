@@ -2,6 +2,7 @@
 
 pub mod access_log;
 pub mod address;
+pub mod call;
 pub mod event;
 pub mod failures;
 pub mod mapping;

@@ -13,6 +13,7 @@
 //! Invariants:
 //!
 //! * A backend that does not answer delays no calls to other backends.
+//! * The calls take at most half of a backend's concurrency, or one place. The rest is for messages.
 //! * A backend that is down gets one call (a probe) after each pause, however many calls are pending. It counts as
 //!   down after [`FAILURES_MAX`] consecutive failures of first attempts, and as up once it answers any call.
 //! * No entry is retried forever. An entry older than [`Limits::age_max`] is given up when its call fails, or when its
@@ -21,8 +22,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-/// Maximum number of calls to one backend in progress. By default an integration accepts at least twice as many, which leaves
-/// capacity for messages.
+/// Maximum number of calls to one backend in progress.
 pub const CALLS_MAX: usize = 512;
 /// Number of consecutive failures after which a backend counts as down. Only first attempts count: a healthy backend
 /// may fail repeatedly for certain clients.
@@ -52,7 +52,8 @@ pub struct Limits {
     pub entries_max: usize,
 }
 
-/// A call to make. Report its outcome to [`Backlog::on_answered`] or [`Backlog::on_failed`].
+/// A call to make. Report its outcome to [`Backlog::on_answered`], [`Backlog::on_failed`] or
+/// [`Backlog::give_up`].
 #[derive(Debug)]
 pub struct Call<K, T> {
     pub backend: K,
@@ -122,8 +123,12 @@ impl<K: Ord + Clone, T> Backlog<K, T> {
         self.len += 1;
     }
 
-    /// Takes the calls to make now.
-    pub fn begin_calls(&mut self, now: Instant) -> Vec<Call<K, T>> {
+    /// Takes the calls to make now. `concurrency` tells how many calls a backend accepts at once.
+    pub fn begin_calls(
+        &mut self,
+        now: Instant,
+        concurrency: impl Fn(&K) -> usize,
+    ) -> Vec<Call<K, T>> {
         let mut calls = Vec::new();
         for (backend, queue) in &mut self.queues {
             queue.repeat_due(now);
@@ -132,7 +137,8 @@ impl<K: Ord + Clone, T> Backlog<K, T> {
                 self.len -= old.len();
                 self.given_up.extend(old.into_iter().map(|entry| (backend.clone(), entry.pending)));
             }
-            while let Some(Entry { pending, since, failures }) = queue.begin_call(now) {
+            let calls_max = (concurrency(backend) / 2).clamp(1, CALLS_MAX);
+            while let Some(Entry { pending, since, failures }) = queue.begin_call(now, calls_max) {
                 calls.push(Call { backend: backend.clone(), pending, since, failures });
             }
             debug_assert!(
@@ -171,6 +177,12 @@ impl<K: Ord + Clone, T> Backlog<K, T> {
         let entry = Entry { pending, since, failures: failures + 1 };
         self.queues.entry(backend).or_default().failed.insert(due, entry);
         self.len += 1;
+    }
+
+    /// The call has failed, and must not be repeated. The backend's other calls continue.
+    pub fn give_up(&mut self, call: Call<K, T>) {
+        self.on_answered(&call.backend);
+        self.given_up.push((call.backend, call.pending));
     }
 
     /// Takes the entries given up since the last call.
@@ -253,9 +265,9 @@ impl<T> Queue<T> {
         old
     }
 
-    fn begin_call(&mut self, now: Instant) -> Option<Entry<T>> {
+    fn begin_call(&mut self, now: Instant, calls_max: usize) -> Option<Entry<T>> {
         match self.state {
-            State::Up { .. } if self.in_progress < CALLS_MAX => (),
+            State::Up { .. } if self.in_progress < calls_max => (),
             State::Down { .. } if self.unchecked > 0 => return None,
             State::Down { probes, probe_at } if probe_at <= now && !self.ready.is_empty() => {
                 self.state = State::Probing { probes };
@@ -301,11 +313,17 @@ mod tests {
         let (start, mut backlog) =
             (Instant::now(), Backlog::new(Limits { entries_max: usize::MAX, ..LIMITS }));
         (0..=SLICE).for_each(|number| backlog.push(start, "chat", number));
-        backlog.begin_calls(start).into_iter().for_each(|call| backlog.on_failed(start, 0, call));
+        backlog
+            .begin_calls(start, unlimited)
+            .into_iter()
+            .for_each(|call| backlog.on_failed(start, 0, call));
         let now = start + LIMITS.age_max;
         for count in [SLICE, 1] {
             assert!(backlog.poll_timeout().is_some_and(|due| due <= now));
-            assert_eq!((backlog.begin_calls(now).len(), backlog.take_given_up().len()), (0, count));
+            assert_eq!(
+                (backlog.begin_calls(now, unlimited).len(), backlog.take_given_up().len()),
+                (0, count)
+            );
         }
     }
 
@@ -314,10 +332,10 @@ mod tests {
         let (start, mut backlog) = (Instant::now(), Backlog::new(LIMITS));
         backlog.push(start, "chat", 1);
         let (mut now, mut pauses) = (start, Vec::new());
-        while let Some(call) = backlog.begin_calls(now).pop() {
+        while let Some(call) = backlog.begin_calls(now, unlimited).pop() {
             backlog.on_failed(now, 0, call);
             let Some(due) = backlog.poll_timeout() else { break };
-            assert!(backlog.begin_calls(now).is_empty(), "the pause is not over");
+            assert!(backlog.begin_calls(now, unlimited).is_empty(), "the pause is not over");
             pauses.push((due - now).as_millis());
             now = due;
         }
@@ -330,18 +348,18 @@ mod tests {
     fn a_backend_that_is_down_gets_only_probes() {
         let (mut now, mut backlog) = (Instant::now(), Backlog::new(LIMITS));
         (0..900).for_each(|number| backlog.push(now, "down", number));
-        let first = backlog.begin_calls(now);
+        let first = backlog.begin_calls(now, unlimited);
         assert_eq!(first.len(), CALLS_MAX);
         first.into_iter().for_each(|call| backlog.on_failed(now, 0, call));
         backlog.push(now, "up", 900);
-        assert_eq!(numbers(&backlog.begin_calls(now)), [900]);
+        assert_eq!(numbers(&backlog.begin_calls(now, unlimited)), [900]);
         backlog.on_answered(&"up");
 
         let mut calls = 0;
         let began = now;
         while now < began + Duration::from_secs(60) {
             now = backlog.poll_timeout().expect("a call is pending");
-            for call in backlog.begin_calls(now) {
+            for call in backlog.begin_calls(now, unlimited) {
                 calls += 1;
                 backlog.on_failed(now, 0, call);
             }
@@ -350,7 +368,7 @@ mod tests {
 
         // Once the backend answers, all other calls follow.
         while backlog.room() < LIMITS.entries_max {
-            let calls = backlog.begin_calls(now);
+            let calls = backlog.begin_calls(now, unlimited);
             calls.iter().for_each(|call| backlog.on_answered(&call.backend));
             now = backlog.poll_timeout().unwrap_or(now);
         }
@@ -363,7 +381,7 @@ mod tests {
         let (now, mut backlog) = (Instant::now(), Backlog::new(LIMITS));
         for number in 0..500 {
             backlog.push(now, "chat", number);
-            for call in backlog.begin_calls(now) {
+            for call in backlog.begin_calls(now, unlimited) {
                 match call.pending % 2 {
                     0 => backlog.on_answered(&call.backend),
                     _ => backlog.on_failed(now, 0, call),
@@ -372,11 +390,11 @@ mod tests {
         }
         // Only clients with odd numbers are left, and all their calls fail again.
         let later = now + PAUSE_MIN;
-        let repeated = backlog.begin_calls(later);
+        let repeated = backlog.begin_calls(later, unlimited);
         assert_eq!(repeated.len(), 250);
         repeated.into_iter().for_each(|call| backlog.on_failed(later, 0, call));
         backlog.push(later, "chat", 500);
-        assert_eq!(numbers(&backlog.begin_calls(later)), [500]);
+        assert_eq!(numbers(&backlog.begin_calls(later, unlimited)), [500]);
     }
 
     #[test]
@@ -386,16 +404,32 @@ mod tests {
         (1..=LIMITS.entries_max).for_each(|number| backlog.push(now, "large", number));
         assert_eq!((backlog.take_given_up(), backlog.room()), (vec![("large", 1)], 0));
 
-        for call in backlog.begin_calls(now) {
+        for call in backlog.begin_calls(now, unlimited) {
             backlog.on_failed(now, 0, call);
         }
         let late = now + LIMITS.age_max;
-        let calls = backlog.begin_calls(late);
+        let calls = backlog.begin_calls(late, unlimited);
         assert_eq!(numbers(&calls), [0], "the other backend is down");
         assert_eq!(backlog.take_given_up().len(), LIMITS.entries_max - 1);
         calls.into_iter().for_each(|call| backlog.on_failed(late, 0, call));
         assert_eq!(backlog.take_given_up(), [("small", 0)]);
         assert_eq!((backlog.room(), backlog.poll_timeout()), (LIMITS.entries_max, None));
+    }
+
+    #[test]
+    fn calls_take_half_of_a_backends_concurrency() {
+        for (concurrency, expected) in [(1, 1), (3, 1), (50, 25), (4096, CALLS_MAX)] {
+            let now = Instant::now();
+            let mut backlog = Backlog::new(LIMITS);
+            (0..900).for_each(|number| backlog.push(now, "chat", number));
+            assert_eq!(backlog.begin_calls(now, |_| concurrency).len(), expected);
+            backlog.on_answered(&"chat");
+            assert_eq!(backlog.begin_calls(now, |_| concurrency).len(), 1);
+        }
+    }
+
+    fn unlimited(_: &&str) -> usize {
+        usize::MAX
     }
 
     fn numbers<T: Copy>(calls: &[Call<&str, T>]) -> Vec<T> {

@@ -1,4 +1,4 @@
-//! Calls `$disconnect` at least once for every connection whose `$connect` was answered. A node makes the calls for its
+//! Calls `$disconnect` at least once for every connection that the backend may have accepted. A node makes the calls for its
 //! own connections, and for connections of dead runs that it is responsible for.
 //!
 //! * The directory keeps a connection until its `$disconnect` call was answered. If this node dies first, another node
@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_api_gateway::call::{AfterDisconnect, DisconnectRetries};
 use posthorn_api_gateway::event::context::Origin;
 use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::count_limit::{CountLimit, CountPermit};
@@ -32,12 +33,11 @@ use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::outcome::Answered;
 use posthorn_types::trace::TraceContext;
 use tokio::sync::Notify;
-use tracing::field::display;
 use tracing::{info, warn};
 
+use crate::backends::disconnect_call::DisconnectCall;
 use crate::backends::facts::{ClientFacts, next_origin};
 use crate::backends::gate::OwnerGate;
-use crate::backends::inbound::{DisconnectCall, Inbound};
 use crate::delivery::ConnectionHandle;
 use crate::delivery::Delivery;
 use crate::services::{CurrentStages, Services};
@@ -51,7 +51,6 @@ pub struct DisconnectRetrier {
     stages: CurrentStages,
     consensus: Consensus,
     delivery: Arc<Delivery>,
-    inbound: Inbound,
     metrics: Arc<Metrics>,
     backlog: Mutex<Backlog<StageId, PendingCall>>,
     /// Notified when there may be calls to make.
@@ -77,14 +76,16 @@ struct PendingCall {
     hub: Option<Box<ClientFacts>>,
     /// The span of the first call, to which later calls belong.
     trace: OnceLock<TraceContext>,
+    retries: Mutex<DisconnectRetries>,
     /// None for a connection of a dead run.
     own: Option<CountPermit>,
 }
 
 /// The result of one call.
 enum Attempt {
-    /// Answered, or not to be repeated.
     Settled,
+    /// The call has failed, and is not to be repeated.
+    GivenUp,
     Unanswered,
     /// This run is over, so another run is responsible for the call.
     NotOurs,
@@ -100,7 +101,6 @@ impl DisconnectRetrier {
     pub fn new(
         services: &Services,
         delivery: &Arc<Delivery>,
-        inbound: Inbound,
         retry_max: Duration,
     ) -> DisconnectRetrier {
         let (consensus, metrics) = (services.consensus.clone(), services.metrics.clone());
@@ -111,7 +111,6 @@ impl DisconnectRetrier {
             stages: services.stages.clone(),
             consensus,
             delivery,
-            inbound,
             metrics,
             backlog,
             changed,
@@ -154,13 +153,13 @@ impl DisconnectRetrier {
     /// Makes the calls when they are due. Never returns.
     pub async fn call_all(self: Arc<DisconnectRetrier>) {
         loop {
+            let stages = self.stages.load_full();
             let (calls, given_up, due) = {
                 let mut backlog = self.backlog.lock();
-                let calls = backlog.begin_calls(Instant::now());
+                let calls = backlog.begin_calls(Instant::now(), |id| concurrency(&stages, id));
                 self.metrics.directory.disconnects.pending.set(backlog.pending() as f64);
                 (calls, backlog.take_given_up(), backlog.poll_timeout())
             };
-            let stages = self.stages.load_full();
             self.give_up(&stages, given_up);
             for call in calls {
                 let in_progress = InProgress { disconnects: self.clone(), call: Some(call) };
@@ -267,6 +266,7 @@ impl DisconnectRetrier {
             origin: next_origin(handle),
             hub: facts.add_to(info).then(|| Box::new(facts)),
             trace: OnceLock::new(),
+            retries: Mutex::default(),
             own: Some(own),
         }
     }
@@ -287,7 +287,7 @@ impl DisconnectRetrier {
                 return Attempt::Unanswered;
             }
         };
-        let PendingCall { origin, cause, hub, trace, .. } = pending;
+        let PendingCall { origin, cause, hub, trace, retries, .. } = pending;
         let mut span =
             TraceSpan::begin(SpanKind::Internal, RouteKey::DISCONNECT, trace.get().copied());
         if let Some(first) = span.context() {
@@ -297,21 +297,12 @@ impl DisconnectRetrier {
         if let Some(span) = span.recording() {
             span.set("posthorn.attempt", i64::from(*failures) + 1);
         }
-        let call = DisconnectCall {
-            info: &info,
-            origin: *origin,
-            cause,
-            hub: hub.as_deref(),
-            failures: *failures,
-        };
-        match self.inbound.disconnect(stages, call, &gate, span).await {
-            Ok(()) => Attempt::Settled,
-            Err(error) => {
-                let trace = trace.get().filter(|trace| trace.is_sampled);
-                let trace = trace.map(|trace| display(trace.trace_id));
-                info!(api = %info.endpoint.api_id, %connection, trace, %error, "$disconnect was not answered");
-                Attempt::Unanswered
-            }
+        let call =
+            DisconnectCall { info: &info, origin: *origin, cause, hub: hub.as_deref(), retries };
+        match call.run(stages, &gate, span).await {
+            AfterDisconnect::Done => Attempt::Settled,
+            AfterDisconnect::Repeat => Attempt::Unanswered,
+            AfterDisconnect::GiveUp => Attempt::GivenUp,
         }
     }
 
@@ -340,6 +331,11 @@ impl InProgress {
                     disconnects.metrics.directory.disconnects.orphans_settled.increment(1);
                 }
                 self.end();
+            }
+            Attempt::GivenUp => {
+                if let Some(call) = self.call.take() {
+                    self.disconnects.backlog.lock().give_up(call);
+                }
             }
             Attempt::NotOurs => self.end(),
             Attempt::Unanswered => (),
@@ -376,7 +372,17 @@ impl PendingCall {
         let user = user.or(stored.and_then(|(_, user)| user));
         let hub = user.map(|user| Box::new(ClientFacts::of_user(user)));
         let trace = OnceLock::new();
-        PendingCall { connection, context, api_key: None, cause, origin, hub, trace, own: None }
+        PendingCall {
+            connection,
+            context,
+            api_key: None,
+            cause,
+            origin,
+            hub,
+            trace,
+            retries: Mutex::default(),
+            own: None,
+        }
     }
 
     /// The names are empty if the context cannot be read.
@@ -392,4 +398,10 @@ impl PendingCall {
         }
         Ok(info)
     }
+}
+
+/// How many calls the integration of a stage's `$disconnect` accepts at once.
+fn concurrency(stages: &Stages, [api, stage]: &StageId) -> usize {
+    let route = stages.named(api, stage).and_then(|stage| stage.routes.disconnect());
+    route.map_or(usize::MAX, |route| route.integration.concurrency())
 }

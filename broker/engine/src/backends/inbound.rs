@@ -1,39 +1,35 @@
-//! Calls backends for client events: `$connect`, messages and `$disconnect`.
+//! Calls backends for the messages of clients.
 //!
 //! Calls wait while this node is paused, because another node may be responsible for the connection by now. They are dropped
 //! once it is: see [`OwnerCheck`].
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::access_log::EventType;
+use posthorn_api_gateway::call::Shown;
 use posthorn_api_gateway::event::context::{Origin, Request};
-use posthorn_api_gateway::event::handshake::HandshakeParts;
-use posthorn_api_gateway::event::ids::{MessageId, RequestId};
-use posthorn_api_gateway::event::proxy::{
-    ConnectEvent, DisconnectEvent, Event, HubFacts, MessageEvent,
-};
+use posthorn_api_gateway::event::ids::MessageId;
+use posthorn_api_gateway::event::proxy::{Event, HubFacts, MessageEvent};
 use posthorn_api_gateway::model::ValidationError;
 use posthorn_api_gateway::route::error_frame::{ErrorFrame, client_request_id};
 use posthorn_api_gateway::route::table::{RouteKey, Selected};
 use posthorn_base::batch;
-use posthorn_base::ids::{random, request, x_ray_id};
-use posthorn_config::api::{BinaryMessages, LegacyBehaviour};
+use posthorn_base::ids::{random, request};
+use posthorn_config::api::BinaryMessages;
 use posthorn_delivery::owner_check::OwnerCheck;
 use posthorn_integration::{Answer, CallError, Gate, cloud_event};
 use posthorn_routing::stages::request_record::RequestRecord;
 use posthorn_routing::stages::{Route, Stage, Stages};
 use posthorn_runtime::telemetry::{RouteMetrics, SpanKind, TraceSpan};
+use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::{Message, MessageKind};
-use posthorn_types::connection::{CloseCause, Verdict};
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::message::post::Body;
 use posthorn_types::trace::TraceContext;
 use tracing::field::display;
 use tracing::info;
 
-use crate::backends::connect_answer::{ConnectAnswer, interpret};
 use crate::backends::dropped::Dropped;
 use crate::backends::facts::{ClientFacts, next_origin, set_connection_state};
 use crate::backends::gate::OwnerGate;
@@ -42,19 +38,6 @@ use crate::backends::reply_types;
 use crate::backends::throttling::Limits;
 use crate::delivery::ConnectionHandle;
 use crate::sessions::tail::{MessagePreview, TailEventKind};
-
-/// How often a Lambda function is called again after a timeout. Lambda itself repeats asynchronous events as often.
-const FUNCTION_REPETITIONS_MAX: u32 = 2;
-
-/// One attempt to tell the backend that a connection has ended.
-pub(super) struct DisconnectCall<'a> {
-    pub(super) info: &'a ConnectionInfo,
-    pub(super) origin: Origin,
-    pub(super) cause: &'a CloseCause,
-    pub(super) hub: Option<&'a ClientFacts>,
-    /// The number of earlier attempts that failed.
-    pub(super) failures: u32,
-}
 
 /// Why a message reaches no integration.
 #[derive(Clone, Copy)]
@@ -66,7 +49,6 @@ enum Rejected<'a> {
     Invalid(&'a ValidationError),
 }
 
-#[derive(Clone)]
 pub struct Inbound {
     /// Larger replies are not sent. The client gets an error instead.
     reply_bytes_max: usize,
@@ -77,78 +59,6 @@ pub struct Inbound {
 impl Inbound {
     pub fn new(reply_bytes_max: usize, hub_reply_bytes_max: usize, dropped: Dropped) -> Inbound {
         Inbound { reply_bytes_max, hub_reply_bytes_max, dropped: Arc::new(dropped) }
-    }
-
-    /// Calls `$connect`.
-    pub fn connect(
-        &self,
-        stage: Arc<Stage>,
-        handle: Arc<ConnectionHandle>,
-        parts: HandshakeParts,
-    ) -> impl Future<Output = ConnectAnswer> + Send + 'static {
-        let gate: Arc<dyn Gate> = Arc::new(OwnerGate(OwnerCheck::of_call(&handle)));
-        async move {
-            let (info, owner) = (&handle.info, handle.owner);
-            stage.metrics.connects.increment(1);
-            let Some(route) = stage.routes.connect() else {
-                let request = request(parts.trace);
-                let record = RequestRecord::new(&stage, info, request, EventType::Connect);
-                record.with_route(Some(RouteKey::CONNECT)).end(200, None);
-                return ConnectAnswer::accepted(parts.subprotocol_default);
-            };
-            let span = TraceSpan::child(SpanKind::Internal, RouteKey::CONNECT, parts.trace);
-            let request = request(span.context().or(parts.trace));
-            if !gate.wait().await {
-                let verdict = Verdict::Refused { status: 503 };
-                return ConnectAnswer::failed(verdict, info, request.id);
-            }
-            let headers = parts.headers();
-            let trace_id = x_ray_id(request.trace);
-            let event = Event::Connect(ConnectEvent {
-                info,
-                request,
-                handshake: parts.handshake(&headers, &trace_id),
-                authorizer_latency_ms: parts.authorizer_latency_ms,
-                stage_variables: &stage.identity.variables,
-                origin: Some(Origin { run: owner, sequence: 1 }),
-                shows_origin: stage.has_legacy_events,
-            });
-            let mut record = RequestRecord::of(&stage, &event).with_span(span);
-            let answer = match record.call(route, &event, &gate).await {
-                // Its `Location` is an address of the backend.
-                Ok(Answer { status: 300..400, .. })
-                    if handle.attachment.protocol_state.get().is_some()
-                        && !stage.legacy.has(LegacyBehaviour::ConnectRedirects) =>
-                {
-                    ConnectAnswer::failed(Verdict::Refused { status: 502 }, info, request.id)
-                }
-                Ok(answer) => interpret(&stage, &handle, &parts, answer).unwrap_or_else(|error| {
-                    record.on_unusable(&error);
-                    log_failure(info, Some(RouteKey::CONNECT), request, &error);
-                    ConnectAnswer::failed(Verdict::Refused { status: 500 }, info, request.id)
-                }),
-                Err(error) => {
-                    log_failure(info, Some(RouteKey::CONNECT), request, &error);
-                    let status = error.status();
-                    let verdict = match error {
-                        CallError::Overloaded
-                        | CallError::QueuedTooLong(_)
-                        | CallError::NotCalled(_)
-                        | CallError::Withdrawn
-                        | CallError::NotMapped(_)
-                        | CallError::NoTemplate => Verdict::Refused { status },
-                        CallError::Failed(_)
-                        | CallError::FunctionError(_)
-                        | CallError::ErrorStatus(_)
-                        | CallError::BadAnswer(_)
-                        | CallError::TimedOut(_) => Verdict::Unknown { status },
-                    };
-                    ConnectAnswer::failed(verdict, info, request.id)
-                }
-            };
-            record.end(answer.verdict.status(), answer.failure);
-            answer
-        }
     }
 
     /// Passes a client's message to its route: the one with the name of the event, if the client names one.
@@ -239,79 +149,6 @@ impl Inbound {
         };
         batch::spawn(call.run());
     }
-
-    /// Calls `$disconnect` once. An error means that the call should be repeated.
-    pub(super) async fn disconnect(
-        &self,
-        stages: &Stages,
-        call: DisconnectCall<'_>,
-        gate: &Arc<dyn Gate>,
-        span: TraceSpan,
-    ) -> Result<(), CallError> {
-        let DisconnectCall { info, origin, cause, hub, failures } = call;
-        let Some(stage) = stages.of(info) else {
-            let (api_id, stage) = (&info.endpoint.api_id, &info.endpoint.stage);
-            // Otherwise the removal would wait for calls that this node cannot make.
-            if stages.is_closing(api_id, stage) {
-                stages.on_given_up(&[api_id.clone(), stage.clone()], info.connection);
-                return Ok(());
-            }
-            let unknown = format!("this node's configuration has no stage `{stage}` of `{api_id}`");
-            return Err(CallError::NotCalled(unknown));
-        };
-        let Some(route) = stage.routes.disconnect() else { return Ok(()) };
-        let request = request(span.context());
-        let event = Event::Disconnect(DisconnectEvent {
-            info,
-            request,
-            status_code: cause.code(),
-            reason: cause.reason(),
-            stage_variables: &stage.identity.variables,
-            origin: Some(origin),
-            shows_origin: stage.has_legacy_events,
-            hub: hub.map_or(
-                HubFacts { user_id: info.user_id(), ..HubFacts::default() },
-                ClientFacts::for_event,
-            ),
-        });
-        let mut record = RequestRecord::of(stage, &event).with_span(span);
-        let called = record.call(route, &event, gate).await;
-        record.end(called.as_ref().map_or_else(CallError::status, |answer| answer.status), None);
-        match called {
-            Err(error)
-                if !is_worth_another_call(&error, route.integration.is_function(), failures) =>
-            {
-                let (api, connection) = (&info.endpoint.api_id, info.connection);
-                let (trace, request) = (request.trace_id().map(display), request.id);
-                info!(%api, %connection, %request, trace, %error, "$disconnect failed and is not called again");
-                Ok(())
-            }
-            Err(error) => Err(error),
-            Ok(Answer { status: status @ (300..400 | 429 | 500..), .. }) => {
-                Err(CallError::Failed(format!("the backend answered with status {status}")))
-            }
-            _ => Ok(()),
-        }
-    }
-}
-
-/// Whether to call `$disconnect` again after this error. A Lambda function that has run is not called again, even if it
-/// failed. API Gateway does the same.
-fn is_worth_another_call(error: &CallError, is_function: bool, failures: u32) -> bool {
-    match error {
-        // The result would be the same.
-        CallError::NotMapped(_) | CallError::NoTemplate | CallError::FunctionError(_) => false,
-        // The function may still be running, or may never have received the event.
-        CallError::TimedOut(_) if is_function => failures < FUNCTION_REPETITIONS_MAX,
-        CallError::Overloaded
-        | CallError::QueuedTooLong(_)
-        | CallError::NotCalled(_)
-        | CallError::Withdrawn
-        | CallError::TimedOut(_)
-        | CallError::Failed(_)
-        | CallError::ErrorStatus(_)
-        | CallError::BadAnswer(_) => true,
-    }
 }
 
 /// A call of an integration for one message.
@@ -370,29 +207,40 @@ impl MessageCall {
         });
         let mut record = RequestRecord::of(stage, &event).with_span(span);
         let started = Some(Instant::now());
-        let called = match record.call(route, &event, gate).await {
-            Ok(Answer { status: status @ 500.., is_mapped: false, .. }) => {
-                Err(CallError::ErrorStatus(status))
-            }
-            Ok(Answer { status: status @ (..200 | 300..400), is_mapped: false, .. })
-                if in_flight.event.is_some() =>
-            {
-                Err(CallError::ErrorStatus(status))
-            }
-            Ok(answer) => self.reply(answer).inspect_err(|error| record.on_unusable(error)),
+        let failed = match record.call(route, &event, gate).await.result {
+            Ok(answer) => match self.shown(&answer).error(answer.status, request.id) {
+                Some(frame) => Some((frame, CallError::ErrorStatus(answer.status))),
+                None => self.reply(answer).err().map(|error| {
+                    record.on_unusable(&error);
+                    (error.frame(request.id), error)
+                }),
+            },
             // Dropping the ticket tells the client that it may repeat the request.
             Err(error @ CallError::Withdrawn) if in_flight.ticket.is_some() => {
                 return record.end(error.status(), None);
             }
-            Err(error) => Err(error),
+            Err(error) => Some((error.frame(request.id), error)),
         };
-        let failed = called.err().map(|error| {
+        let failed = failed.map(|(frame, error)| {
             log_failure(&handle.info, Some(key), *request, &error);
-            frame_of(&error, request.id)
+            frame
         });
         let reported = failed.map(|frame| (frame.status(), frame.failure().message));
         show_handled(handle, Some(key), reported, started);
         end(record, in_flight, &route.metrics, failed);
+    }
+
+    fn shown(&self, answer: &Answer) -> Shown {
+        let has_body = answer.body.as_ref().is_some_and(|body| !body.payload.is_empty());
+        if answer.is_mapped {
+            Shown::Mapped
+        } else if self.in_flight.event.is_some() {
+            Shown::Status
+        } else if self.route.is_two_way && has_body {
+            Shown::Body
+        } else {
+            Shown::Nothing
+        }
     }
 
     fn reply(&self, mut answer: Answer) -> Result<(), CallError> {
@@ -532,22 +380,6 @@ fn log_refusal(info: &ConnectionInfo, route: Option<&str>, request: Request, err
     let (api, connection) = (&info.endpoint.api_id, info.connection);
     let (trace, request) = (request.trace_id().map(display), request.id);
     info!(%api, route, %connection, %request, trace, error, "rejected a client's message");
-}
-
-fn frame_of(error: &CallError, request: RequestId) -> ErrorFrame {
-    match error {
-        CallError::TimedOut(_) => ErrorFrame::TimedOut(request),
-        CallError::NoTemplate
-        | CallError::Overloaded
-        | CallError::QueuedTooLong(_)
-        | CallError::NotCalled(_)
-        | CallError::Withdrawn
-        | CallError::NotMapped(_)
-        | CallError::Failed(_)
-        | CallError::FunctionError(_)
-        | CallError::ErrorStatus(_)
-        | CallError::BadAnswer(_) => ErrorFrame::InternalServerError(request),
-    }
 }
 
 pub fn reply_error(in_flight: &InFlight, metrics: &RouteMetrics, frame: ErrorFrame) {

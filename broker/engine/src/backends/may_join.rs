@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use posthorn_api_gateway::call::is_rejection;
 use posthorn_api_gateway::event::context::Origin;
 use posthorn_api_gateway::event::ids::MessageId;
 use posthorn_api_gateway::event::proxy::{Event, MessageEvent};
@@ -91,7 +92,7 @@ impl ConsentRequest {
         match Box::pin(self.call()).await {
             (200..300, Some(consent)) => Ok(consent),
             (429, _) => Err(NoConsent::Throttled),
-            (status @ 400..500, _) if status != 408 => Err(NoConsent::Refused),
+            (status, _) if is_rejection(status) => Err(NoConsent::Refused),
             _ => Err(NoConsent::Failed),
         }
     }
@@ -114,7 +115,7 @@ impl ConsentRequest {
         });
         route.metrics.messages_received.increment(1);
         let mut record = RequestRecord::of(stage, &event).with_span(span);
-        let called = record.call(route, &event, &self.gate).await.and_then(|answer| {
+        let called = record.call(route, &event, &self.gate).await.result.and_then(|answer| {
             let decided = self.check(&answer).and_then(|()| decision(self.id, &answer));
             decided.inspect_err(|error| record.on_unusable(error))
         });

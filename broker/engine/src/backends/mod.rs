@@ -1,6 +1,8 @@
 //! Calls backends for the events of clients. All retries of such calls happen here.
 
+mod connect;
 pub mod connect_answer;
+mod disconnect_call;
 pub mod disconnects;
 pub mod dropped;
 mod facts;

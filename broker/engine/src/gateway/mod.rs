@@ -121,12 +121,7 @@ impl Gateway {
         let dropped = Dropped::new(services.metrics.clone());
         let inbound =
             Arc::new(Inbound::new(limits.reply_bytes_max, limits.hub_reply_bytes_max, dropped));
-        let disconnects = DisconnectRetrier::new(
-            &services,
-            &delivery,
-            Inbound::clone(&inbound),
-            limits.disconnect_retry_max,
-        );
+        let disconnects = DisconnectRetrier::new(&services, &delivery, limits.disconnect_retry_max);
         let (relay, relayed) = mpsc::channel(RELAYED_MAX);
         let online = Online::new(&services, &delivery, &presence);
         let hubs = WebPubSub::new(&services, &delivery, &publishers, &presence, &online, &inbound);

@@ -24,8 +24,13 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// With [`LATEST_MAX`] requests each, they have less than the 4 MiB that gRPC clients accept by default.
 const FAILURES_MAX: usize = 1000;
 /// The beginnings of errors that quote nothing: a failed connection to this origin, a timeout, a status.
-const OWN_ERRORS: [&str; 4] =
-    ["http://", "https://", "no answer within ", "the authorizer answered with status "];
+const OWN_ERRORS: [&str; 5] = [
+    "http://",
+    "https://",
+    "no answer within ",
+    "not sent within ",
+    "the authorizer answered with status ",
+];
 
 impl Operator {
     /// Nodes that do not answer are named, and do not delay the others beyond a timeout.

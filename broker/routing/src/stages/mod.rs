@@ -368,7 +368,7 @@ impl Stages {
         self.by_api.get(api)?.get(stage)
     }
 
-    /// The `$disconnect` of a connection was not answered, and is not called again.
+    /// The `$disconnect` of a connection has failed, and is not called again.
     pub fn on_given_up(&self, [api, stage]: &[Arc<str>; 2], connection: ConnectionId) {
         let kind = FailureKind {
             api: api.clone(),

@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::access_log::failure::{Failure, ResponseType};
 use posthorn_api_gateway::access_log::{Entry, EventType, Format, IntegrationCall};
+use posthorn_api_gateway::call::CallEnd;
 use posthorn_api_gateway::event::context::Request;
 use posthorn_api_gateway::event::ids::MessageId;
 use posthorn_api_gateway::event::proxy::Event;
 use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason, excerpt};
 use posthorn_base::clock::epoch_ms;
 use posthorn_base::ids::request;
-use posthorn_integration::{Answer, CallError, Gate};
+use posthorn_integration::{Answer, CallError, CallReport, Gate};
 use posthorn_runtime::telemetry::{
     AccessLog, CallResult, Recording, Refused, RouteMetrics, TraceSpan,
 };
@@ -26,6 +27,8 @@ use crate::stages::{Route, Stage};
 const SLOW: Duration = Duration::from_millis(2500);
 /// Backends reject a wrong signature with 401, too.
 const SIGNATURE_ADVICE: &str = "If all calls get 401, compare the signing secrets and the clocks";
+/// Replaces a response, which may quote a client. All readers see the errors of a status.
+const SERVICE_ADVICE: &str = "answered by the AWS service. The node's log has the response";
 
 pub struct StageLog {
     pub log: Arc<AccessLog>,
@@ -151,44 +154,47 @@ impl<'a> RequestRecord<'a> {
         route: &'a Route,
         event: &Event<'_>,
         gate: &Arc<dyn Gate>,
-    ) -> Result<Answer, CallError> {
+    ) -> CallReport {
         let started = Instant::now();
         let (api, connection, request) =
             (&self.info.endpoint.api_id, self.info.connection, self.request.id);
         let span = debug_span!("call", %api, route = self.route_key, %connection, %request);
-        let called = route.integration.call(event, gate).instrument(span).await;
+        let report = route.integration.call(event, gate).instrument(span).await;
+        let called = &report.result;
+        let end = report.end();
         let latency = started.elapsed();
         if !route.integration.is_mock() {
             route.metrics.integration_latency.record(latency);
         }
-        match &called {
-            Ok(Answer { status: 400.., .. }) => route.metrics.integration_errors.increment(1),
+        match end.status() {
+            Ok(400..) => route.metrics.integration_errors.increment(1),
             Ok(_) => (),
             Err(CallError::NoTemplate) => route.metrics.client_errors.increment(1),
             Err(_) => route.metrics.execution_errors.increment(1),
         }
+        if let Err(CallError::ServiceError { .. }) = called {
+            self.cause = Some(SERVICE_ADVICE);
+        }
         self.called = Some(Called {
             metrics: &route.metrics,
-            result: result_of(&called),
+            result: result_of(end),
             is_slow: latency > SLOW,
             latency_ms: u64::try_from(latency.as_millis()).unwrap_or(u64::MAX),
-            status: called.as_ref().ok().map(|answer| answer.status),
+            status: end.status().ok(),
             error: called.as_ref().err().map(ToString::to_string),
-            failure: failure_of(
-                &called,
-                event.is_question() || route.is_two_way && event.message().is_some(),
-            ),
+            failure: end
+                .failure(event.is_question() || route.is_two_way && event.message().is_some()),
         });
-        if let (Some(span), Err(error)) = (self.span.recording(), &called) {
+        if let (Some(span), Err(error)) = (self.span.recording(), called) {
             span.fail(error.summary());
         }
         // A client that gets the body learns of a 4xx, which may be the function's decision.
-        if let Ok(Answer { ignored_status: Some(status @ 400..), body, .. }) = &called
+        if let Ok(Answer { ignored_status: Some(status @ 400..), body, .. }) = called
             && (*status >= 500 || !route.is_two_way || body.is_none())
         {
             self.warn_of_ignored(*status, event);
         }
-        called
+        report
     }
 
     fn warn_of_ignored(&self, status: u16, event: &Event<'_>) {
@@ -298,11 +304,9 @@ impl<'a> RequestRecord<'a> {
             _ => format!("answered by {address}"),
         });
         let error = self
-            .called
-            .as_ref()
-            .and_then(|called| called.error.as_deref())
+            .cause
+            .or(self.called.as_ref().and_then(|called| called.error.as_deref()))
             .or(self.authorizer_error)
-            .or(self.cause)
             .or(answered_by.as_deref())
             .or(failure.filter(|_| is_clients).map(|failure| failure.message));
         // Clients choose the names, so these must not create kinds of failures.
@@ -324,6 +328,9 @@ impl Called<'_> {
     fn count(&self, status: u16) {
         let Some(result) = self.result else { return };
         let is_unusable = result == CallResult::Ok && status >= 500;
+        if is_unusable {
+            self.metrics.execution_errors.increment(1);
+        }
         let result = if is_unusable { CallResult::Failed } else { result };
         self.metrics.integration_calls.at(result).increment(1);
     }
@@ -338,40 +345,15 @@ impl Called<'_> {
     }
 }
 
-fn result_of(called: &Result<Answer, CallError>) -> Option<CallResult> {
-    Some(match called {
-        Ok(Answer { status: 500.., .. }) | Err(CallError::ErrorStatus(500..)) => {
-            CallResult::ServerError
-        }
-        Ok(Answer { status: 400.., .. }) | Err(CallError::ErrorStatus(400..)) => {
-            CallResult::ClientError
-        }
+fn result_of(end: CallEnd<'_>) -> Option<CallResult> {
+    Some(match end.status() {
+        Ok(500..) => CallResult::ServerError,
+        Ok(400..) => CallResult::ClientError,
         // Nodes follow no redirects.
-        Ok(Answer { status: 300.., .. }) => CallResult::Failed,
+        Ok(300..) => CallResult::Failed,
         Ok(_) => CallResult::Ok,
         Err(CallError::NoTemplate | CallError::Withdrawn) => return None,
         Err(_) => CallResult::Failed,
-    })
-}
-
-/// `is_seen`: the client gets the reply, so a status of 4xx may be the backend's decision.
-fn failure_of(called: &Result<Answer, CallError>, is_seen: bool) -> Option<FailureReason> {
-    Some(match called {
-        Ok(Answer { status: status @ (300..400 | 429 | 500..), .. }) => {
-            FailureReason::Status(*status)
-        }
-        Ok(Answer { status: status @ 400.., .. }) if !is_seen => FailureReason::Status(*status),
-        Ok(Answer { status: status @ 400.., .. }) => FailureReason::Rejected(*status),
-        Ok(_) => return None,
-        Err(CallError::Overloaded | CallError::QueuedTooLong(_)) => FailureReason::QueueFull,
-        Err(CallError::NotCalled(_)) => FailureReason::Unreachable,
-        Err(CallError::NotMapped(_)) => FailureReason::NotMapped,
-        Err(CallError::NoTemplate) => FailureReason::InvalidMessage,
-        Err(CallError::TimedOut(_)) => FailureReason::TimedOut,
-        Err(CallError::Failed(_) | CallError::Withdrawn) => FailureReason::Interrupted,
-        Err(CallError::FunctionError(_)) => FailureReason::FunctionError,
-        Err(CallError::ErrorStatus(status)) => FailureReason::Status(*status),
-        Err(CallError::BadAnswer(_)) => FailureReason::InvalidResponse,
     })
 }
 

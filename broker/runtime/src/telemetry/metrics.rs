@@ -454,7 +454,7 @@ impl DisconnectMetrics {
             ),
             given_up: registry.counter(
                 "posthorn_disconnects_given_up_total",
-                "$disconnect calls abandoned because the backend did not respond for too long.",
+                "$disconnect calls that have failed and are no longer retried.",
             ),
         }
     }

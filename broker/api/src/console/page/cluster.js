@@ -23,6 +23,7 @@ export function showCluster(view) {
   const draw = () => {
     if (!cluster) return;
     const ready = cluster.nodes.filter((node) => node.isReady).length;
+    const pending = cluster.nodes.reduce((sum, node) => sum + Number(node.disconnectsUnderWay ?? 0), Number(cluster.orphans ?? 0));
     const routes = routesOf(counts?.apis ?? []);
     const inTrouble = routes.filter(isInTrouble).length;
     redraw(view,
@@ -33,7 +34,7 @@ export function showCluster(view) {
         tile(`${ready} of ${cluster.nodes.length}`, 'nodes ready', undefined, ready < cluster.nodes.length),
         tile(cluster.leaderNodeId === undefined ? 'none' : `node ${cluster.leaderNodeId}`, 'leader', undefined, cluster.leaderNodeId === undefined)),
       drawRates(ratesOf(cluster.nodes)),
-      cluster.orphans > 0 && h('p', { class: 'faint' }, `${plural(cluster.orphans, 'connection')} of lost nodes: $disconnect is still pending.`),
+      pending > 0 && h('p', { class: 'faint' }, `${plural(pending, 'closed connection')}: $disconnect is still pending.`),
       h('div', { class: 'cards' }, cluster.nodes.map((node) => nodeCard(node, cluster))),
       otherCells(cluster),
       worstRoutes(routes), missingCounts(counts?.missingNodeIds ?? []));

@@ -13,7 +13,7 @@ const REASONS = {
   NOT_MAPPED: 'The request could not be created',
   AUTHORIZER: 'The authorizer failed',
   UNKNOWN_STAGE: 'A client or a backend has named a stage that does not exist',
-  GIVEN_UP: 'No response for too long: the call is no longer retried',
+  GIVEN_UP: 'The call has failed, and is no longer retried',
   NO_ROUTE: 'The message matches no route',
   INVALID_MESSAGE: 'The message does not match the model',
   THROTTLED: 'The client exceeded a rate limit',

@@ -1,0 +1,281 @@
+//! Classifies the end of a backend's call, for all integration types, and decides what follows.
+//!
+//! An integration reports two facts: how far its attempts got, and the last status or error.
+//!
+//! Invariants:
+//!
+//! * [`Reach::NotCalled`] is certain. An error alone never proves it, because an earlier attempt
+//!   may have arrived.
+//! * `$disconnect` follows each `$connect` that the backend may have accepted.
+
+use std::time::Duration;
+
+use posthorn_types::connection::Verdict;
+
+use crate::event::ids::RequestId;
+use crate::failures::FailureReason;
+use crate::route::error_frame::ErrorFrame;
+
+/// How often a Lambda function is called again after a timeout. Lambda itself repeats asynchronous
+/// events as often.
+const FUNCTION_REPETITIONS_MAX: u32 = 2;
+
+/// The reason why a call has no usable response.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    #[error("the concurrency limit is reached, and the queue is full")]
+    Overloaded,
+    #[error("timed out after {} ms in the queue: the concurrency limit is reached", .0.as_millis())]
+    QueuedTooLong(Duration),
+    /// No connection to the backend has taken the request.
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("not sent within {} ms: the call was queued, or had no connection", .0.as_millis())]
+    NotSentInTime(Duration),
+    #[error("this node no longer has the connection")]
+    Withdrawn,
+    /// The event could not be converted to a request.
+    #[error("{0}")]
+    NotMapped(String),
+    /// The message matches no template, and the definition rejects such messages.
+    #[error("no request template matches this message")]
+    NoTemplate,
+    #[error("no answer within {} ms", .0.as_millis())]
+    TimedOut(Duration),
+    /// The connection broke, or a server in front of the handler failed.
+    #[error("{0}")]
+    Interrupted(String),
+    /// Lambda or a gRPC server has rejected the call, for example because it lacks the handler.
+    #[error("{0}")]
+    Declined(String),
+    /// A Lambda function or a gRPC handler ran and failed.
+    #[error("{0}")]
+    FunctionError(String),
+    #[error("the backend answered with status {0}")]
+    ErrorStatus(u16),
+    /// An AWS service has answered with an error. `text` quotes the response.
+    #[error("{text}")]
+    ServiceError { status: u16, text: String },
+    /// The response is too large to read, or cannot be decoded.
+    #[error("{0}")]
+    Unreadable(String),
+    /// The content of the response is invalid.
+    #[error("{0}")]
+    BadAnswer(String),
+}
+
+/// How far a call got. A call with several attempts has the greatest of their values.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reach {
+    /// The backend has certainly not received the event.
+    #[default]
+    NotCalled,
+    /// The backend has responded, perhaps with an error.
+    Answered,
+    /// The backend may have handled the event, or may still handle it.
+    Unknown,
+}
+
+/// The classified end of a call.
+#[derive(Debug, Clone, Copy)]
+pub struct CallEnd<'a> {
+    reach: Reach,
+    result: Result<u16, &'a CallError>,
+}
+
+/// The step after a call of `$disconnect`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AfterDisconnect {
+    Done,
+    Repeat,
+    GiveUp,
+}
+
+/// Decides whether to repeat the `$disconnect` of one connection.
+#[derive(Debug, Default)]
+pub struct DisconnectRetries {
+    function_timeouts: u32,
+}
+
+/// The part of a backend's response that the sender of a message would receive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shown {
+    Nothing,
+    Body,
+    /// The protocols of hubs report a status of 4xx.
+    Status,
+    /// An integration response has decided what the client receives.
+    Mapped,
+}
+
+impl Reach {
+    /// A proxy sends 502 or 504 if it has no response of the backend.
+    pub fn of_status(status: u16) -> Reach {
+        if matches!(status, 502 | 504) { Reach::Unknown } else { Reach::Answered }
+    }
+}
+
+impl CallError {
+    /// The HTTP status for this error.
+    pub fn status(&self) -> u16 {
+        self.row().2
+    }
+
+    /// The error for the sender of a message.
+    pub fn frame(&self, request: RequestId) -> ErrorFrame {
+        if self.reason() == FailureReason::TimedOut {
+            return ErrorFrame::TimedOut(request);
+        }
+        ErrorFrame::InternalServerError(request)
+    }
+
+    /// The reason for traces. It never quotes the client or the backend.
+    pub fn summary(&self) -> String {
+        match self.reason() {
+            _ if matches!(self, CallError::Withdrawn) => self.to_string(),
+            FailureReason::Status(status) => CallError::ErrorStatus(status).to_string(),
+            FailureReason::Unreachable => "the backend could not be called".to_owned(),
+            FailureReason::NotMapped => "the event could not be converted to a request".to_owned(),
+            FailureReason::Interrupted => "the call of the backend failed".to_owned(),
+            FailureReason::FunctionError => "the function failed".to_owned(),
+            FailureReason::InvalidResponse => "the backend's answer is invalid".to_owned(),
+            _ => self.to_string(),
+        }
+    }
+
+    fn reason(&self) -> FailureReason {
+        self.row().1
+    }
+
+    /// The reach of the last attempt, the reason for operators, and the status for the client.
+    fn row(&self) -> (Reach, FailureReason, u16) {
+        use FailureReason as Reason;
+        use Reach::{Answered, NotCalled, Unknown};
+        match *self {
+            Self::Overloaded | Self::QueuedTooLong(_) => (NotCalled, Reason::QueueFull, 503),
+            Self::Unreachable(_) => (NotCalled, Reason::Unreachable, 502),
+            Self::NotSentInTime(_) => (NotCalled, Reason::TimedOut, 504),
+            Self::Withdrawn => (NotCalled, Reason::Interrupted, 503),
+            Self::NotMapped(_) => (NotCalled, Reason::NotMapped, 500),
+            Self::NoTemplate => (NotCalled, Reason::InvalidMessage, 415),
+            Self::TimedOut(_) => (Unknown, Reason::TimedOut, 504),
+            Self::Interrupted(_) => (Unknown, Reason::Interrupted, 502),
+            Self::Declined(_) => (Answered, Reason::Unreachable, 502),
+            Self::FunctionError(_) => (Answered, Reason::FunctionError, 502),
+            Self::Unreadable(_) => (Answered, Reason::InvalidResponse, 502),
+            Self::BadAnswer(_) => (Answered, Reason::InvalidResponse, 500),
+            Self::ErrorStatus(status) => (Reach::of_status(status), Reason::Status(status), 500),
+            Self::ServiceError { status, .. } => {
+                (Reach::of_status(status), Reason::Status(status), 502)
+            }
+        }
+    }
+}
+
+impl<'a> CallEnd<'a> {
+    /// `attempts` is how far the call's attempts got, and `result` the last status or error.
+    pub fn new(attempts: Reach, result: Result<u16, &'a CallError>) -> CallEnd<'a> {
+        let last = result.map_or_else(|error| error.row().0, Reach::of_status);
+        CallEnd { reach: attempts.max(last), result }
+    }
+
+    /// The status of the response, or the error if there is no status.
+    pub fn status(self) -> Result<u16, &'a CallError> {
+        self.result.or_else(|error| match error.reason() {
+            FailureReason::Status(status) => Ok(status),
+            _ => Err(error),
+        })
+    }
+
+    /// `is_seen`: the client gets the response, so a status of 4xx may be the backend's decision.
+    pub fn failure(self, is_seen: bool) -> Option<FailureReason> {
+        match self.result {
+            Ok(..300) => None,
+            Ok(status) if is_seen && is_rejection(status) => Some(FailureReason::Rejected(status)),
+            Ok(status) => Some(FailureReason::Status(status)),
+            Err(error) => Some(error.reason()),
+        }
+    }
+
+    /// The verdict on a handshake that fails with `status` after this call of `$connect`.
+    pub fn failed_handshake(self, status: u16) -> Verdict {
+        let may_have_accepted = match (self.reach, self.status()) {
+            (Reach::NotCalled, _) => false,
+            (Reach::Unknown, _) => true,
+            (Reach::Answered, Ok(answered)) => answered < 300,
+            (Reach::Answered, Err(error)) => matches!(
+                error.reason(),
+                FailureReason::FunctionError | FailureReason::InvalidResponse
+            ),
+        };
+        if may_have_accepted { Verdict::Unknown { status } } else { Verdict::Refused { status } }
+    }
+}
+
+impl DisconnectRetries {
+    /// `is_function`: the backend is a Lambda function. As in API Gateway, one that has run is not
+    /// called again, even if it failed.
+    pub fn on_called(&mut self, end: CallEnd<'_>, is_function: bool) -> AfterDisconnect {
+        match end.result {
+            Ok(status) if status < 300 || is_rejection(status) => AfterDisconnect::Done,
+            // The result would be the same.
+            Err(CallError::NotMapped(_) | CallError::NoTemplate) => AfterDisconnect::GiveUp,
+            Err(CallError::FunctionError(_)) if is_function => AfterDisconnect::GiveUp,
+            Err(CallError::TimedOut(_)) if is_function => {
+                self.function_timeouts += 1;
+                if self.function_timeouts > FUNCTION_REPETITIONS_MAX {
+                    return AfterDisconnect::GiveUp;
+                }
+                AfterDisconnect::Repeat
+            }
+            Ok(_) | Err(_) => AfterDisconnect::Repeat,
+        }
+    }
+}
+
+impl Shown {
+    /// The error that the sender of a message gets instead of a response with this status.
+    pub fn error(self, status: u16, request: RequestId) -> Option<ErrorFrame> {
+        match (self, status) {
+            (Shown::Mapped, _) | (_, 200..300) => None,
+            (Shown::Body, ..500) | (Shown::Status, 400..500) => None,
+            _ if is_rejection(status) => None,
+            (_, 429) => Some(ErrorFrame::TooManyRequests(request)),
+            _ => Some(ErrorFrame::InternalServerError(request)),
+        }
+    }
+}
+
+/// Whether a status is the backend's final decision against an event. 408 and 429 ask for a retry.
+pub fn is_rejection(status: u16) -> bool {
+    matches!(status, 400..500) && !matches!(status, 408 | 429)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disconnect_follows_if_an_earlier_attempt_may_have_been_accepted() {
+        let refused = CallError::Unreachable(String::new());
+        for last in [Err(&refused), Err(&CallError::Withdrawn), Ok(403)] {
+            let verdict = |earlier| CallEnd::new(earlier, last).failed_handshake(502);
+            assert_eq!(verdict(Reach::NotCalled), Verdict::Refused { status: 502 });
+            assert_eq!(verdict(Reach::Answered), Verdict::Refused { status: 502 });
+            assert_eq!(verdict(Reach::Unknown), Verdict::Unknown { status: 502 });
+        }
+    }
+
+    #[test]
+    fn only_timeouts_of_sent_events_use_up_the_retries_of_a_function() {
+        let mut retries = DisconnectRetries::default();
+        let mut after =
+            |error| retries.on_called(CallEnd::new(Reach::NotCalled, Err(&error)), true);
+        for expected in [AfterDisconnect::Repeat, AfterDisconnect::Repeat, AfterDisconnect::GiveUp]
+        {
+            assert_eq!(after(CallError::Declined(String::new())), AfterDisconnect::Repeat);
+            assert_eq!(after(CallError::NotSentInTime(Duration::ZERO)), AfterDisconnect::Repeat);
+            assert_eq!(after(CallError::TimedOut(Duration::ZERO)), expected);
+        }
+    }
+}

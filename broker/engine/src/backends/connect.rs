@@ -1,0 +1,108 @@
+//! Calls `$connect`. The call waits while this node is paused: see [`OwnerCheck`].
+
+use std::sync::Arc;
+
+use posthorn_api_gateway::access_log::EventType;
+use posthorn_api_gateway::call::CallEnd;
+use posthorn_api_gateway::event::context::{Origin, Request};
+use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_api_gateway::event::proxy::{ConnectEvent, Event};
+use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_base::ids::{request, x_ray_id};
+use posthorn_config::api::LegacyBehaviour;
+use posthorn_delivery::owner_check::OwnerCheck;
+use posthorn_integration::{CallReport, Gate};
+use posthorn_routing::stages::Stage;
+use posthorn_routing::stages::request_record::RequestRecord;
+use posthorn_runtime::telemetry::{SpanKind, TraceSpan};
+use posthorn_types::connection::Verdict;
+
+use crate::backends::connect_answer::{ConnectAnswer, interpret};
+use crate::backends::gate::OwnerGate;
+use crate::backends::inbound::{Inbound, log_failure};
+use crate::delivery::ConnectionHandle;
+
+impl Inbound {
+    /// Calls `$connect`.
+    pub fn connect(
+        &self,
+        stage: Arc<Stage>,
+        handle: Arc<ConnectionHandle>,
+        parts: HandshakeParts,
+    ) -> impl Future<Output = ConnectAnswer> + Send + 'static {
+        let gate: Arc<dyn Gate> = Arc::new(OwnerGate(OwnerCheck::of_call(&handle)));
+        async move {
+            let info = &handle.info;
+            stage.metrics.connects.increment(1);
+            let Some(route) = stage.routes.connect() else {
+                let request = request(parts.trace);
+                let record = RequestRecord::new(&stage, info, request, EventType::Connect);
+                record.with_route(Some(RouteKey::CONNECT)).end(200, None);
+                return ConnectAnswer::accepted(parts.subprotocol_default);
+            };
+            let span = TraceSpan::child(SpanKind::Internal, RouteKey::CONNECT, parts.trace);
+            let request = request(span.context().or(parts.trace));
+            if !gate.wait().await {
+                let verdict = Verdict::Refused { status: 503 };
+                return ConnectAnswer::failed(verdict, info, request.id);
+            }
+            let headers = parts.headers();
+            let trace_id = x_ray_id(request.trace);
+            let event = Event::Connect(ConnectEvent {
+                info,
+                request,
+                handshake: parts.handshake(&headers, &trace_id),
+                authorizer_latency_ms: parts.authorizer_latency_ms,
+                stage_variables: &stage.identity.variables,
+                origin: Some(Origin { run: handle.owner, sequence: 1 }),
+                shows_origin: stage.has_legacy_events,
+            });
+            let mut record = RequestRecord::of(&stage, &event).with_span(span);
+            let report = record.call(route, &event, &gate).await;
+            let answer = answer_of(&stage, &handle, &parts, request, report, &mut record);
+            record.end(answer.verdict.status(), answer.failure);
+            answer
+        }
+    }
+}
+
+fn answer_of(
+    stage: &Stage,
+    handle: &ConnectionHandle,
+    parts: &HandshakeParts,
+    request: Request,
+    report: CallReport,
+    record: &mut RequestRecord<'_>,
+) -> ConnectAnswer {
+    let info = &handle.info;
+    let failed = |end: CallEnd<'_>, status| {
+        ConnectAnswer::failed(end.failed_handshake(status), info, request.id)
+    };
+    let answer = match report.result {
+        Ok(answer) => answer,
+        Err(ref error) => {
+            log_failure(info, Some(RouteKey::CONNECT), request, error);
+            return failed(report.end(), error.status());
+        }
+    };
+    let end = CallEnd::new(report.reach, Ok(answer.status));
+    // The `Location` of a redirect is an address of the backend.
+    if (300..400).contains(&answer.status)
+        && handle.attachment.protocol_state.get().is_some()
+        && !stage.legacy.has(LegacyBehaviour::ConnectRedirects)
+    {
+        return failed(end, 502);
+    }
+    match interpret(stage, handle, parts, answer) {
+        Ok(answer) if answer.verdict == Verdict::Accepted => answer,
+        Ok(mut answer) => {
+            answer.verdict = end.failed_handshake(answer.verdict.status());
+            answer
+        }
+        Err(error) => {
+            record.on_unusable(&error);
+            log_failure(info, Some(RouteKey::CONNECT), request, &error);
+            failed(end, 500)
+        }
+    }
+}

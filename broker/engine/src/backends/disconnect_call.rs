@@ -1,0 +1,81 @@
+//! Makes one attempt to tell the backend that a connection has ended.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use posthorn_api_gateway::call::{AfterDisconnect, CallError, DisconnectRetries};
+use posthorn_api_gateway::event::context::Origin;
+use posthorn_api_gateway::event::proxy::{DisconnectEvent, Event, HubFacts};
+use posthorn_base::ids::request;
+use posthorn_integration::Gate;
+use posthorn_routing::stages::Stages;
+use posthorn_routing::stages::request_record::RequestRecord;
+use posthorn_runtime::telemetry::TraceSpan;
+use posthorn_types::connection::CloseCause;
+use posthorn_types::connection_info::ConnectionInfo;
+use tracing::field::display;
+use tracing::info;
+
+use crate::backends::facts::ClientFacts;
+
+pub(super) struct DisconnectCall<'a> {
+    pub(super) info: &'a ConnectionInfo,
+    pub(super) origin: Origin,
+    pub(super) cause: &'a CloseCause,
+    pub(super) hub: Option<&'a ClientFacts>,
+    pub(super) retries: &'a Mutex<DisconnectRetries>,
+}
+
+impl DisconnectCall<'_> {
+    pub(super) async fn run(
+        self,
+        stages: &Stages,
+        gate: &Arc<dyn Gate>,
+        span: TraceSpan,
+    ) -> AfterDisconnect {
+        let DisconnectCall { info, origin, cause, hub, retries } = self;
+        let Some(stage) = stages.of(info) else { return without_stage(stages, info) };
+        let Some(route) = stage.routes.disconnect() else { return AfterDisconnect::Done };
+        let request = request(span.context());
+        let event = Event::Disconnect(DisconnectEvent {
+            info,
+            request,
+            status_code: cause.code(),
+            reason: cause.reason(),
+            stage_variables: &stage.identity.variables,
+            origin: Some(origin),
+            shows_origin: stage.has_legacy_events,
+            hub: hub.map_or(
+                HubFacts { user_id: info.user_id(), ..HubFacts::default() },
+                ClientFacts::for_event,
+            ),
+        });
+        let mut record = RequestRecord::of(stage, &event).with_span(span);
+        let report = record.call(route, &event, gate).await;
+        let status = report.result.as_ref().map_or_else(CallError::status, |answer| answer.status);
+        record.end(status, None);
+        let next = retries.lock().on_called(report.end(), route.integration.is_function());
+        let message = match next {
+            AfterDisconnect::Done => return next,
+            AfterDisconnect::Repeat => "$disconnect was not answered",
+            AfterDisconnect::GiveUp => "$disconnect failed and is not called again",
+        };
+        let error = report.result.err().unwrap_or(CallError::ErrorStatus(status));
+        let api = &info.endpoint.api_id;
+        let trace = request.trace_id().map(display);
+        info!(%api, connection = %info.connection, request = %request.id, trace, %error, "{message}");
+        next
+    }
+}
+
+fn without_stage(stages: &Stages, info: &ConnectionInfo) -> AfterDisconnect {
+    let api = &info.endpoint.api_id;
+    let stage = &info.endpoint.stage;
+    // Otherwise the removal would wait for calls that this node cannot make.
+    if stages.is_closing(api, stage) {
+        return AfterDisconnect::GiveUp;
+    }
+    let error = format!("this node's configuration has no stage `{stage}` of `{api}`");
+    info!(%api, connection = %info.connection, %error, "$disconnect was not answered");
+    AfterDisconnect::Repeat
+}

@@ -1,0 +1,57 @@
+//! Tells what the status of a failed gRPC call means.
+
+use std::error::Error as _;
+
+use h2::Reason;
+use posthorn_api_gateway::call::{CallError, Reach};
+use tonic::{Code, Status};
+
+use crate::http_client::root_cause;
+
+/// tonic reports a response that it cannot read as a status. Only the beginning of the message
+/// tells such a status from the server's.
+const UNREADABLE: [&str; 6] = [
+    "Content is compressed with",
+    "Error decompressing",
+    "Error, decoded message length too large",
+    "Missing response message",
+    "failed to decode Protobuf message",
+    "protocol error: received message",
+];
+/// The same for a response that ends early, or that comes from a proxy.
+const INCOMPLETE: [&str; 3] =
+    ["Unexpected EOF", "grpc-status header missing", "protocol error: missing grpc-status"];
+
+/// A status without a source is the server's answer. A server that shuts down names the streams that it has not begun.
+pub(super) fn is_unhandled(status: &Status, is_taken: bool) -> bool {
+    let is_refused = |error: &h2::Error| {
+        let reason = if error.is_go_away() { Reason::NO_ERROR } else { Reason::REFUSED_STREAM };
+        error.is_remote() && error.reason() == Some(reason)
+    };
+    let mut causes = std::iter::successors(status.source(), |&error| error.source());
+    causes.any(|error| !is_taken || error.downcast_ref().is_some_and(is_refused))
+}
+
+/// `reach` is how far the call's attempts got, and `origin` the backend's address.
+pub(super) fn error_of(status: &Status, reach: Reach, origin: &str) -> CallError {
+    if let Some(source) = status.source() {
+        let text = format!("{origin}: {}", root_cause(source));
+        return match reach {
+            Reach::NotCalled => CallError::Unreachable(text),
+            Reach::Answered | Reach::Unknown => CallError::Interrupted(text),
+        };
+    }
+    // The message may quote a client, and all readers see an error that begins with an address.
+    let text = format!("{:?}: {} ({origin})", status.code(), status.message());
+    let is_among = |texts: &[&str]| texts.iter().any(|text| status.message().starts_with(text));
+    match status.code() {
+        _ if is_among(&UNREADABLE) => CallError::Unreadable(text),
+        Code::Unimplemented => CallError::Declined(text),
+        _ if is_among(&INCOMPLETE) => CallError::Interrupted(text),
+        // Proxies send these, and so do servers that shut down.
+        Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => {
+            CallError::Interrupted(text)
+        }
+        _ => CallError::FunctionError(text),
+    }
+}

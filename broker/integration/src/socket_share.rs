@@ -1,0 +1,135 @@
+//! Shares the connections to backends among integrations and authorizers.
+//!
+//! Each HTTP call in progress occupies a connection. Of the last eighth, a backend gets one only
+//! while it has fewer than remain free. So slow backends leave connections for the others.
+//!
+//! Calls are counted instead of sockets, because the backends at one host share a pool of sockets.
+//! Threads may overshoot a share by one call each. `sockets` enforces the exact total.
+
+use std::sync::Arc;
+
+use posthorn_base::count_limit::{CountLimit, CountPermit};
+use tokio::sync::{Mutex, Notify};
+
+use crate::CallError;
+use crate::sockets::WAIT_MAX;
+
+/// The HTTP calls of all backends.
+pub(super) struct SocketShares {
+    max: u64,
+    calls: CountLimit,
+    ended: Notify,
+}
+
+/// The HTTP calls of one integration or authorizer. Its concurrency limit bounds those that wait.
+pub(super) struct SocketShare {
+    all: Arc<SocketShares>,
+    calls: CountLimit,
+    waiting: CountLimit,
+    /// Keeps the waiting calls in order, so that the end of a call wakes only the first.
+    turn: Mutex<()>,
+}
+
+/// Counts one call until it is dropped.
+pub(super) struct SharePermit<'a> {
+    counts: Option<[CountPermit; 2]>,
+    ended: &'a Notify,
+}
+
+impl SocketShares {
+    pub(super) fn new(max: usize) -> Arc<SocketShares> {
+        Arc::new(SocketShares {
+            max: max as u64,
+            calls: CountLimit::default(),
+            ended: Notify::new(),
+        })
+    }
+
+    pub(super) fn share(self: &Arc<SocketShares>) -> SocketShare {
+        SocketShare {
+            all: self.clone(),
+            calls: CountLimit::default(),
+            waiting: CountLimit::default(),
+            turn: Mutex::new(()),
+        }
+    }
+
+    fn reserve(&self) -> u64 {
+        self.max / 8
+    }
+}
+
+impl SocketShare {
+    /// The number of calls that this backend can have while no other has any.
+    pub(super) fn calls_max(&self) -> usize {
+        (self.all.max - self.all.reserve()) as usize
+    }
+
+    pub(super) async fn take(&self) -> Result<SharePermit<'_>, CallError> {
+        if self.waiting.count() == 0
+            && let Some(permit) = self.try_take()
+        {
+            return Ok(permit);
+        }
+        tokio::time::timeout(WAIT_MAX, self.wait()).await.map_err(|_| {
+            CallError::Unreachable(format!(
+                "this backend uses its whole share of the {} connections to backends. \
+                 Raise the limit of open files, or make the backends faster",
+                self.all.max
+            ))
+        })
+    }
+
+    async fn wait(&self) -> SharePermit<'_> {
+        let _waiting = self.waiting.add();
+        let _turn = self.turn.lock().await;
+        loop {
+            let ended = self.all.ended.notified();
+            if let Some(permit) = self.try_take() {
+                return permit;
+            }
+            ended.await;
+        }
+    }
+
+    fn try_take(&self) -> Option<SharePermit<'_>> {
+        let all = &*self.all;
+        let free = all.max.saturating_sub(all.calls.count());
+        (free > all.reserve().min(self.calls.count())).then(|| SharePermit {
+            counts: Some([all.calls.add(), self.calls.add()]),
+            ended: &all.ended,
+        })
+    }
+}
+
+impl Drop for SharePermit<'_> {
+    fn drop(&mut self) {
+        drop(self.counts.take());
+        self.ended.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn each_slow_backend_leaves_connections_for_the_next() {
+        let all = SocketShares::new(128);
+        let shares = [(); 4].map(|()| all.share());
+        let mut held = shares
+            .each_ref()
+            .map(|share| std::iter::from_fn(|| share.try_take()).collect::<Vec<_>>());
+        assert_eq!(held.each_ref().map(Vec::len), [112, 8, 4, 2]);
+
+        let mut largest = Box::pin(shares[0].take());
+        let mut smallest = Box::pin(shares[3].take());
+        assert!(largest.as_mut().now_or_never().is_none());
+        assert!(smallest.as_mut().now_or_never().is_none());
+        held[0].pop();
+        assert!(largest.as_mut().now_or_never().is_none());
+        assert!(smallest.await.is_ok());
+    }
+}
