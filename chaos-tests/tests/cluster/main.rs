@@ -7,6 +7,7 @@ mod addresses;
 mod api_connections;
 mod api_metrics;
 mod authorization;
+mod backend_failures;
 mod bad_input;
 mod balance;
 mod bans;
