@@ -2,14 +2,17 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+pub mod arrivals;
 mod bans;
 pub mod cells;
 pub mod large_broadcasts;
 pub mod late_attempts;
+pub mod mixed_cells;
 pub mod roll;
 pub mod stored;
 mod stored_cell;
 mod stored_cluster;
+mod stored_deployments;
 mod values;
 
 use posthorn_auth::hash::Sha256;

@@ -3,6 +3,7 @@
 //! Most connections are in a snapshot, and the last ones only in the log or its journal. An archive contains the directories,
 //! an earlier state of the first node's log, and what the backend knew of each connection. A release with latest values runs
 //! on three nodes: see `stored_cluster`. Older ones run on one. A release with bans and cells uses both: see `stored_cell`.
+//! A release with deployments stores some: see `stored_deployments`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,6 +18,7 @@ use serde_json::{Value, json};
 use super::principals;
 use super::stored_cell::{self, Neighbour, StoredCell};
 use super::stored_cluster::{self, Remembered};
+use super::stored_deployments::{self, StoredDeployments};
 use crate::backend::{Backend, backend_api, id_in};
 use crate::cluster::Cluster;
 use crate::releases::{Release, run};
@@ -42,6 +44,8 @@ struct Facts {
     cluster: Option<Remembered>,
     /// Only for a release with bans and cells.
     cell: Option<StoredCell>,
+    /// Only for a release with deployments.
+    deployments: Option<StoredDeployments>,
 }
 
 /// The archive of this release in the repository.
@@ -80,6 +84,10 @@ pub async fn record(release: Release, archive: &Path) {
     if let Some(cell) = &mut cell {
         Box::pin(cell.add_entries(&cluster, stored_cell::IN_SNAPSHOT)).await;
     }
+    let mut deployments = release.has_deployments().then(StoredDeployments::default);
+    if let Some(deployments) = &mut deployments {
+        Box::pin(deployments.add_entries(&cluster, stored_deployments::IN_SNAPSHOT)).await;
+    }
     connect(400).await;
     eventually("a snapshot to replace the first entries", || async {
         (cluster.metric(0, "posthorn_raft_log_first_index").await? > 10.0).then_some(())
@@ -89,6 +97,9 @@ pub async fn record(release: Release, archive: &Path) {
     connect(if release.has_journal() { BEYOND_JOURNAL } else { 5 }).await;
     if let Some(cell) = &mut cell {
         Box::pin(cell.add_entries(&cluster, stored_cell::IN_LOG)).await;
+    }
+    if let Some(deployments) = &mut deployments {
+        Box::pin(deployments.add_entries(&cluster, stored_deployments::IN_LOG)).await;
     }
     let term = cluster.metric(0, "posthorn_raft_term").await.unwrap();
     if release.has_journal() {
@@ -108,7 +119,7 @@ pub async fn record(release: Release, archive: &Path) {
     };
     join_all(nodes.clone().map(|node| cluster.take(node).kill())).await;
 
-    let facts = Facts { term, contexts, cluster: remembered, cell };
+    let facts = Facts { term, contexts, cluster: remembered, cell, deployments };
     fs::write(folder.join(FACTS), serde_json::to_vec(&facts).unwrap()).unwrap();
     let mut tar = Command::new("tar");
     tar.current_dir(folder).args(["--owner=0", "--group=0", "-cJf"]).arg(archive);
@@ -121,10 +132,11 @@ pub async fn assert_opens_whole(release: Release, archive: &Path) {
     let backend = Backend::start(answer).await;
     let mut cluster = unpack(release, archive, &backend);
     let facts = fs::read(cluster.folder().join(FACTS)).unwrap();
-    let Facts { term, contexts, cluster: remembered, cell } =
+    let Facts { term, contexts, cluster: remembered, cell, deployments } =
         serde_json::from_slice(&facts).unwrap();
     assert_eq!(remembered.is_some(), release.has_values());
     assert_eq!(cell.is_some(), release.has_bans_and_cells());
+    assert_eq!(deployments.is_some(), release.has_deployments());
     if let Some(remembered) = &remembered {
         remembered.restore_addresses(&cluster);
     }
@@ -147,6 +159,9 @@ pub async fn assert_opens_whole(release: Release, archive: &Path) {
     }
     if let Some((cell, neighbour)) = cell.zip(neighbour) {
         Box::pin(cell.assert_is_kept(&cluster, neighbour)).await;
+    }
+    if let Some(deployments) = deployments {
+        Box::pin(deployments.assert_are_kept(&cluster)).await;
     }
     if let Some(remembered) = remembered {
         remembered.assert_is_over(&cluster).await;
@@ -201,7 +216,10 @@ fn prepare(release: Release, backend: &Backend) -> Cluster {
     let builder = match release.has_values() {
         true => {
             let apis = apis.replace("dev: {}", stored_cluster::STAGE);
-            let builder = Cluster::of(3).steady().settings(principals());
+            let mut builder = Cluster::of(3).steady().settings(principals());
+            if release.has_deployments() {
+                builder = builder.settings(stored_deployments::settings());
+            }
             if release.has_bans_and_cells() {
                 stored_cell::describe(builder, &apis)
             } else {

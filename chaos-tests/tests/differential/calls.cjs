@@ -22,7 +22,7 @@ class Calls {
     this.#node = node;
     const options = { 'grpc.enable_retries': 0, 'grpc.enable_http_proxy': 0 };
     const stub = (name) => new services[name](`127.0.0.1:${node.ports.api}`, grpc.credentials.createInsecure(), options);
-    const names = ['ConnectionService', 'GroupService', 'AdminService', 'BanService'].filter((name) => name in services);
+    const names = ['ConnectionService', 'GroupService', 'AdminService', 'BanService', 'DeploymentService'].filter((name) => name in services);
     this.#stubs = Object.fromEntries(names.map((name) => [name, stub(name)]));
   }
 

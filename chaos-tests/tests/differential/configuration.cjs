@@ -17,7 +17,7 @@ const FILES = {
 };
 
 /** These APIs have settings that older releases reject. Give a new setting a new API. */
-const NEWER_APIS = ['latest', 'signed', 'limited'];
+const NEWER_APIS = ['latest', 'signed', 'limited', 'deployed'];
 
 const TWO_WAY = { route_response_selection_expression: '$default' };
 
@@ -25,6 +25,7 @@ function configuration(ports, backendPorts, newerApis) {
   const at = (port) => `127.0.0.1:${port}`;
   const principal = (token, ...permissions) => ({ permissions, token_sha256: [crypto.createHash('sha256').update(token).digest('hex')] });
   const isUsed = ([name]) => !NEWER_APIS.includes(name) || newerApis.includes(name);
+  const hasGrant = newerApis.includes('deployed');
   return {
     node: { id: 0, data_dir: 'data' },
     cluster: {
@@ -50,7 +51,9 @@ function configuration(ports, backendPorts, newerApis) {
       root: { ...principal('root', '*/*/*', '*/*/admin'), hub_keys: [{ key_file: 'hub.key' }] },
       reader: principal('reader', 'main/prod/get', 'main/prod/list'),
       stranger: principal('stranger', 'cloud/*/*'),
+      ...(hasGrant && { deployer: principal('deployer', '*/*/deploy') }),
     },
+    ...(hasGrant && { deployed_apis: { deployed: {} } }),
     apis: Object.fromEntries(Object.entries(apis(`http://${at(backendPorts.http)}`, `http://${at(backendPorts.grpc)}`)).filter(isUsed)),
   };
 }

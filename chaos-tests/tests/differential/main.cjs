@@ -17,7 +17,7 @@ const { Run } = require('./run.cjs');
 // `metrics` is last, because some series appear only after their first use.
 const AREAS = [
   'calls', 'http', 'handshakes', 'tokens', 'frames', 'replies', 'routes', 'groups', 'histories', 'bans', 'limits',
-  'library', 'commands', 'metrics',
+  'library', 'commands', 'deployments', 'metrics',
 ];
 
 async function record(binary, settings, areas) {

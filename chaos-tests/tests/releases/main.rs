@@ -5,10 +5,13 @@
 
 mod arrivals;
 mod first_cell;
+mod first_deployment;
 mod first_release;
 
-use posthorn_chaos::releases::{self, Release, V0_2, V0_3, V0_4, V0_5};
-use posthorn_chaos::upgrade::{large_broadcasts, late_attempts, roll, stored};
+use posthorn_chaos::releases::{self, Release, V0_2, V0_3, V0_4, V0_5, V0_6};
+use posthorn_chaos::upgrade::{
+    self, cells, large_broadcasts, late_attempts, mixed_cells, roll, stored,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_go_from_release_0_2_to_this_one_and_back_and_clients_lose_nothing() {
@@ -69,6 +72,52 @@ async fn large_groups_lose_nothing_in_kills_before_and_after_the_protocol_of_0_5
 async fn late_changes_have_no_effect_beside_a_node_of_release_0_5() {
     late_attempts::assert_fenced_for_audiences(V0_5).await;
     late_attempts::assert_fenced_for_a_connection(V0_5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_go_from_release_0_6_to_this_one_and_back_and_clients_lose_nothing() {
+    roll::with_posts(V0_6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_streams_get_whole_histories_while_nodes_come_from_release_0_6() {
+    roll::with_histories(V0_6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn latest_values_never_go_back_while_nodes_come_from_release_0_6() {
+    roll::with_values(V0_6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_of_release_0_6_and_of_this_one_elect_each_other_and_hand_over() {
+    roll::with_elections(V0_6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_cells_come_from_release_0_6_and_keep_their_links_messages_and_bans() {
+    cells::roll(V0_6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_groups_lose_nothing_in_kills_before_and_after_the_protocol_of_0_6_ends() {
+    large_broadcasts::assert_nothing_is_lost(V0_6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_changes_have_no_effect_beside_a_node_of_release_0_6() {
+    late_attempts::assert_fenced_for_audiences(V0_6).await;
+    late_attempts::assert_fenced_for_a_connection(V0_6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn arrivals_are_reported_beside_a_node_of_release_0_6() {
+    upgrade::arrivals::assert_are_reported(V0_6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_learn_of_a_gap_beside_a_cell_of_release_0_6() {
+    mixed_cells::assert_gaps_are_reported(V0_6).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,14 +1,13 @@
 //! Nodes go from the last release to this one and back, under load.
 
-mod arrivals;
 mod deployments;
-
-mod mixed_cells;
 
 use std::process::Command;
 
 use posthorn_chaos::releases::LAST;
-use posthorn_chaos::upgrade::{cells, large_broadcasts, late_attempts, roll};
+use posthorn_chaos::upgrade::{
+    arrivals, cells, large_broadcasts, late_attempts, mixed_cells, roll,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_go_from_the_last_release_to_this_one_and_back_and_clients_lose_nothing() {
@@ -48,6 +47,16 @@ async fn late_changes_of_an_audience_have_no_effect_at_the_other_release() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_changes_of_a_connection_have_no_effect_at_the_other_release() {
     late_attempts::assert_fenced_for_a_connection(LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_arrival_at_one_release_is_reported_at_the_other() {
+    arrivals::assert_are_reported(LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cells_of_both_releases_catch_up_with_each_other() {
+    mixed_cells::assert_catch_up(LAST).await;
 }
 
 #[test]

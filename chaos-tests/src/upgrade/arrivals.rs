@@ -1,22 +1,22 @@
 //! A publisher learns that its message has arrived, whichever releases its node and the client's node have.
 
-use posthorn_chaos::audiences::user;
-use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::hub_client::HubClient;
-use posthorn_chaos::hub_key::HUB_PRINCIPAL;
-use posthorn_chaos::releases::LAST;
 use posthorn_proto::v1::PublishRequest;
 use posthorn_proto::v1::publish_request::Payload;
 use serde_json::json;
 
+use crate::audiences::user;
+use crate::cluster::Cluster;
+use crate::hub_client::HubClient;
+use crate::hub_key::HUB_PRINCIPAL;
+use crate::releases::Release;
+
 const APIS: &str = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
     stages: { dev: { clients: [hub], connection_copies: 2, history: [{ users: '**' }] } }\n";
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_arrival_at_one_release_is_reported_at_the_other() {
+pub async fn assert_are_reported(release: Release) {
     let settings = format!("api: {{ listen: '{{ip}}:0', allow_anonymous: true }}\n{HUB_PRINCIPAL}");
     let mut cluster = Cluster::of(3).steady().apis(APIS).settings(settings).prepare();
-    cluster.equip(0, LAST.launch());
+    cluster.equip(0, release.launch());
     cluster.bring_up(0..3).await;
     for [owner, publisher] in [[0, 1], [1, 0]] {
         let name = format!("at-{owner}");
