@@ -1,4 +1,4 @@
-# Runs the gate: what must pass before a change is merged. Each of its stages is a job.
+# Runs the gate: what must pass before a change is merged. After the cheap checks, each stage is a job.
 name: CI
 on:
   push:
@@ -13,6 +13,11 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
+  cheap:
+    uses: ./.github/workflows/stage.yml
+    with:
+      stage: cheap
+
   list:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
@@ -26,7 +31,7 @@ jobs:
         run: echo "stages=$(.ci/run --list | jq --null-input --raw-input --compact-output '[inputs]')" >>"$GITHUB_OUTPUT"
 
   stage:
-    needs: list
+    needs: [cheap, list]
     strategy:
       fail-fast: false
       matrix:
@@ -51,6 +56,7 @@ jobs:
 
   # macOS is only for development: the tests that need no Linux pass, and `posthorn dev` becomes ready.
   macos:
+    needs: cheap
     runs-on: macos-15
     timeout-minutes: 60
     steps:

@@ -1,4 +1,4 @@
-# Runs one stage of .ci/run, or `all`, for the other workflows.
+# Runs one stage of .ci/run, `cheap` or `all`, for the other workflows.
 name: Stage
 on:
   workflow_call:
@@ -17,7 +17,7 @@ permissions:
 jobs:
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ (inputs.stage == 'all' || startsWith(inputs.stage, 'search-')) && 300 || 60 }}
+    timeout-minutes: ${{ (inputs.stage == 'all' || startsWith(inputs.stage, 'search-') || endsWith(inputs.stage, '-bugs')) && 300 || 60 }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -39,14 +39,15 @@ jobs:
           key: fuzz-corpus-${{ github.run_id }}-${{ github.run_attempt }}
           restore-keys: fuzz-corpus-
       - name: Make room for the builds of earlier releases and for the toolchains
-        if: inputs.stage == 'all' || inputs.stage == 'search-swarm'
+        if: inputs.stage == 'all' || inputs.stage == 'search-swarm' || endsWith(inputs.stage, '-bugs')
         run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet
       - name: Install micromamba, with which stages install their versions of Dart and Gradle
         run: |
           conda create --quiet --yes --prefix "$RUNNER_TEMP/conda" --override-channels --channel conda-forge micromamba=2.9.0
           sudo ln -s "$RUNNER_TEMP/conda/bin/micromamba" /usr/local/bin
       # Some tests create network namespaces or mount disks.
-      - run: sudo env "HOME=$HOME" "PATH=$PATH" .ci/run "$STAGE"
+      # The record is outside the cached `target`, so that a job skips nothing.
+      - run: sudo env "HOME=$HOME" "PATH=$PATH" CI=true "CHECKS_RECORD=$RUNNER_TEMP/passed" .ci/run "$STAGE"
         env:
           STAGE: ${{ inputs.stage }}
       - name: Give the files of root to the user that uploads them

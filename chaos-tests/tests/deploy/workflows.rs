@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Programs of the image `ubuntu-24.04`, which the repository actions/runner-images describes.
@@ -64,6 +64,33 @@ fn each_search_runs_every_night() {
 }
 
 #[test]
+fn the_other_stages_of_the_gate_wait_for_the_cheap_checks() {
+    let jobs = jobs();
+    assert_eq!(jobs[".github/workflows/ci.yml: cheap"]["with"]["stage"], "cheap");
+    assert_eq!(jobs[".github/workflows/ci.yml: stage"]["needs"], json!(["cheap", "list"]));
+}
+
+#[test]
+fn bugs_are_planted_every_night_and_when_a_checker_changes() {
+    let code = code_of(".ci/stages");
+    let names = words(&code).filter_map(|word| word.strip_prefix("stage_"));
+    let stages: Vec<_> = names.filter(|name| name.ends_with("-bugs")).collect();
+    let workflow: Value = serde_saphyr::from_str(&code_of(".github/workflows/bugs.yml")).unwrap();
+    assert_eq!(workflow["jobs"]["bugs"]["strategy"]["matrix"]["stage"], json!(stages));
+    assert!(workflow["on"]["schedule"][0]["cron"].as_str().unwrap().ends_with(" * * *"));
+
+    let inputs: BTreeSet<_> = stages.into_iter().flat_map(inputs_of).collect();
+    for event in ["push", "pull_request"] {
+        let paths = workflow["on"][event]["paths"].as_array().unwrap();
+        let mut arguments = vec!["--cached", "--others", "--exclude-standard"];
+        arguments.extend(paths.iter().filter_map(Value::as_str));
+        let mut watched = BTreeSet::from_iter(files(&arguments));
+        watched.retain(|file| Path::new(ROOT).join(file).exists());
+        assert_eq!(watched, inputs, "{event}");
+    }
+}
+
+#[test]
 fn a_clone_on_windows_has_the_same_bytes() {
     for file in ["deploy/lambda-layer/posthorn/wrapper", ".ci/run", "docs/images/trace.png"] {
         let content = |form: &str| {
@@ -74,6 +101,11 @@ fn a_clone_on_windows_has_the_same_bytes() {
         let stored = content("blob");
         assert!(!stored.is_empty() && content("--filters") == stored, "{file}");
     }
+}
+
+fn inputs_of(stage: &str) -> Vec<String> {
+    let listed = Command::new(Path::new(ROOT).join(".ci/run")).args(["--inputs", stage]).output();
+    String::from_utf8(listed.unwrap().stdout).unwrap().lines().map(str::to_owned).collect()
 }
 
 fn installs(code: &str, program: &str) -> bool {
