@@ -49,6 +49,10 @@ pub enum Event {
         sender: u64,
         sequence: u64,
     },
+    /// A client sends a message. The time of this record is its `sent_at` in [`Event::Called`].
+    Sent {
+        client: u64,
+    },
     /// A client received the error frame `Internal server error`.
     MessageFailed {
         client: u64,
@@ -115,6 +119,8 @@ pub enum Event {
     FaultEnd {
         fault: String,
     },
+    /// All nodes and clients work again.
+    Recovered,
 }
 
 /// The counts in the response to a publish.

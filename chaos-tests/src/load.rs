@@ -305,7 +305,9 @@ impl Shared {
                     }
                     Some(Err(_)) | None => break None,
                 },
-                _ = chatter.tick() => chat(&mut socket, self.history.now()).await,
+                _ = chatter.tick() => {
+                    chat(&mut socket, self.history.record(Event::Sent { client })).await;
+                }
                 () = stop.cancelled() => (),
             }
         };

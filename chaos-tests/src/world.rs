@@ -307,6 +307,7 @@ impl World {
         }
         let settled = began.elapsed();
         self.reliable.recover(&self.cluster).await;
+        self.history.record(Event::Recovered);
         Peace { serving, settled }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Pure code, so that a saved history can be checked again.
 
+mod change;
 mod counters;
 mod delivery;
 mod directory;
@@ -17,6 +18,7 @@ mod tests;
 use std::fmt;
 
 use crate::history::Record;
+pub use crate::oracle::change::{Change, Shutdown, Verdict};
 pub use crate::oracle::counters::Counted;
 pub use crate::oracle::inbox::Inbox;
 pub use crate::oracle::ledger::ledger;

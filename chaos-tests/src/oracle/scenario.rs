@@ -51,6 +51,8 @@ pub(super) struct Call {
     pub(super) run: String,
     pub(super) context: Context,
     pub(super) status: u16,
+    /// When the client sent the handshake or the message.
+    pub(super) sent_at: Option<u64>,
     /// The node may have frozen after it checked its lease for this call, and before it wrote the call.
     pub(super) was_interrupted: bool,
 }
@@ -193,15 +195,12 @@ impl Scenario {
                     let was_interrupted = frozen_at.is_some_and(|frozen_at| {
                         connection.was_in_progress(*frozen_at, &run, kind, *sent_at)
                     });
-                    connection.calls.push(Call { at, kind, run, context, status, was_interrupted });
+                    let sent_at = *sent_at;
+                    let call = Call { at, kind, run, context, status, sent_at, was_interrupted };
+                    connection.calls.push(call);
                 }
                 Event::Frozen { node } => _ = frozen.insert(node.to_string(), at),
-                Event::OpenBegin { .. }
-                | Event::OpenFailed { .. }
-                | Event::MessageFailed { .. }
-                | Event::CallFailed { .. }
-                | Event::FaultBegin { .. }
-                | Event::FaultEnd { .. } => (),
+                _ => (),
             }
         }
         scenario.distribute();

@@ -1,5 +1,6 @@
 //! A valid history passes, and each planted violation is detected.
 
+mod changes;
 mod publishes;
 
 use super::*;
@@ -96,6 +97,9 @@ fn a_node_that_closes_in_order_must_write_all_accepted_posts() {
 fn a_failed_message_needs_a_cause() {
     let failed = &[Event::MessageFailed { client: 1 }][..];
     let unplugged = &[Event::FaultBegin { fault: "Unplug(0)".to_owned() }][..];
+    let frozen = &[Event::Frozen { node: 0 }][..];
+    let recovered = &[Event::Recovered][..];
+    let ten_seconds = &vec![Event::Sent { client: 1 }; 10];
     let takeover = &[called(Kind::Disconnect, "1/1")][..];
     for (events, is_allowed) in [
         (&[failed][..], false),
@@ -104,6 +108,12 @@ fn a_failed_message_needs_a_cause() {
         (&[failed, &post(3, Outcome::Ok), takeover], false),
         (&[unplugged, failed], true),
         (&[failed, unplugged], false),
+        (&[&[Event::FaultBegin { fault: "Unplug(1)".to_owned() }], failed], false),
+        (&[unplugged, recovered, failed], true),
+        (&[unplugged, recovered, ten_seconds, recovered, failed], false),
+        (&[frozen, ten_seconds, failed], true),
+        (&[&[Event::Frozen { node: 1 }], failed], false),
+        (&[frozen, recovered, failed], false),
     ] {
         let history = [without(&sound(), is_end), events.concat()].concat();
         let is_found = found(&history, End::InPeace).contains(&Promise::Routed);
