@@ -80,12 +80,12 @@ try_init() {
   post_across "/client/hubs/$N.hub?access_token=$signed" "$CLONE/secrets"
 }
 
-# `certificate NAME` creates a Secret with a certificate for NAME.example.com.
+# `certificate NAME [DNS:HOST,…]` creates a Secret with a certificate for these hosts, or for NAME.example.com.
 certificate() {
   local new=(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30)
   [ -e "$FOLDER/ca.crt" ] || "${new[@]}" -subj /CN=authority -keyout "$FOLDER/ca.key" -out "$FOLDER/ca.crt" 2>/dev/null
   "${new[@]}" -subj "/CN=$1" -CA "$FOLDER/ca.crt" -CAkey "$FOLDER/ca.key" -keyout "$FOLDER/tls.key" -out "$FOLDER/tls.crt" \
-    -addext basicConstraints=CA:FALSE -addext "subjectAltName=DNS:$1.example.com" 2>/dev/null
+    -addext basicConstraints=CA:FALSE -addext "subjectAltName=${2:-DNS:$1.example.com}" 2>/dev/null
   k create secret generic "$1" --from-file="$FOLDER"/{ca.crt,tls.crt,tls.key} >/dev/null
 }
 

@@ -11,13 +11,14 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use posthorn_chaos::cells::observed::Observed;
-use posthorn_chaos::history::{Event, History, Record};
+use posthorn_chaos::history::History;
 use posthorn_chaos::load::{Load, Plan, Sender, channel};
-use posthorn_chaos::oracle::{self, End};
+use posthorn_chaos::oracle::{self, Change, End, Shutdown};
 use posthorn_chaos::recorder::Recorder;
 use tokio::sync::Mutex;
+use tokio::task::block_in_place;
 
-use crate::{listeners, resolve, variable};
+use crate::{conclude, listeners, resolve, variable};
 
 const CELLS: usize = 2;
 const CLIENTS: usize = 100;
@@ -30,6 +31,8 @@ struct Observer {
     /// When all clients were connected for the first time. Before that, the Service may not lead to this backend yet, so a
     /// `$connect` can fail.
     began_at: OnceLock<u64>,
+    /// When the clients were told to leave.
+    ended_at: OnceLock<u64>,
 }
 
 pub async fn start() -> Router {
@@ -43,13 +46,19 @@ pub async fn start() -> Router {
         token: Some(variable("TOKEN").leak()),
     };
     let load = Load::without_senders(vec![listeners().await], history.clone(), recorder, &plan);
-    let observer = Observer { history, load: Mutex::new(load), plan, began_at: OnceLock::new() };
+    let observer = Observer {
+        history,
+        load: Mutex::new(load),
+        plan,
+        began_at: OnceLock::new(),
+        ended_at: OnceLock::new(),
+    };
     Router::new()
         .route("/connected", get(connected))
         .route("/send/{number}/{api}", get(send))
         .route("/figures", get(figures))
         .route("/end", get(end))
-        .route("/report", get(report))
+        .route("/report/{nodes}", get(report))
         .with_state(Arc::new(observer))
 }
 
@@ -89,35 +98,21 @@ async fn figures(State(observer): State<Arc<Observer>>) -> String {
 
 /// Ends the senders, and then the clients.
 async fn end(State(observer): State<Arc<Observer>>) {
+    observer.ended_at.get_or_init(|| observer.history.now());
     observer.load.lock().await.end().await;
 }
 
-/// Reports on the whole time, once the backend has got the last `$disconnect`. Returns 500 if a guarantee was violated.
-async fn report(State(observer): State<Arc<Observer>>) -> (StatusCode, String) {
+/// Reports on the whole time, in which this many nodes were shut down. The backend must have got
+/// the last `$disconnect`.
+async fn report(State(observer): State<Arc<Observer>>, Path(nodes): Path<usize>) -> String {
     let records = observer.history.records();
-    let observed = Observed::of(&records);
-    let violations = tokio::task::block_in_place(|| oracle::check(&records, End::InPeace));
-    let lost = oracle::lost(&records, 0);
-    let early = observed.gone_too_early().len();
     let began_at = observer.began_at.get().copied().unwrap_or_default();
-    let refusals: Vec<_> =
-        records.iter().filter(|record| record.at >= began_at).filter_map(refusal).collect();
-    let refused = refusals.len();
-    let mut lines = vec![format!(
-        "posts: {:?}; {lost} accepted and lost; {early} gone too early; {refused} handshakes refused\n",
-        observed.outcomes()
-    )];
-    lines.extend(violations.iter().map(|violation| format!("{violation}\n")));
-    lines.extend(refusals);
-    lines.push(observer.history.failed_calls(began_at));
-    match violations.len() + lost + early + refused {
-        0 => (StatusCode::OK, lines.concat()),
-        _ => (StatusCode::INTERNAL_SERVER_ERROR, lines.concat()),
-    }
-}
-
-/// A line for the report, if a handshake was refused.
-fn refusal(record: &Record) -> Option<String> {
-    let Event::OpenFailed { status: Some(status), .. } = record.event else { return None };
-    Some(format!("a handshake got {status} after {:?}\n", Duration::from_micros(record.at)))
+    let ended_at = observer.ended_at.get().copied().unwrap_or(u64::MAX);
+    let change = Change { shutdown: Shutdown::Planned, nodes, time: began_at..ended_at };
+    let verdict = block_in_place(|| change.check(&records));
+    let violations = block_in_place(|| oracle::check(&records, End::InPeace));
+    let mut faults: Vec<_> = violations.iter().map(ToString::to_string).collect();
+    let early = Observed::of(&records).gone_too_early();
+    faults.extend(early.iter().map(|post| format!("gone too early: {post:?}")));
+    conclude(&verdict, &faults, &observer.history.failed_calls(began_at))
 }

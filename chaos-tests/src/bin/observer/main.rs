@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use axum::Router;
 use posthorn_chaos::load::{Listeners, Socket};
+use posthorn_chaos::oracle::Verdict;
 use tokio::net::{TcpListener, lookup_host};
 use tokio_tungstenite::connect_async_with_config;
 use tungstenite::protocol::WebSocketConfig;
@@ -47,6 +48,15 @@ async fn main() {
 async fn serve(reports: Router) {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8001)).await.expect("port 8001");
     axum::serve(listener, reports).await.expect("the server serves");
+}
+
+/// The end of a report, whose last line is `passed` or `failed`. An HTTP status cannot say that,
+/// because `kubectl` shortens the body of an error.
+fn conclude(verdict: &Verdict, faults: &[String], failed_calls: &str) -> String {
+    if verdict.has_passed() && faults.is_empty() {
+        return format!("{verdict}passed\n");
+    }
+    format!("{verdict}{failed_calls}{}\nfailed\n", faults.join("\n"))
 }
 
 fn variable(name: &str) -> String {
