@@ -13,6 +13,7 @@ const ID = new RegExp(
     /eyJ[\w-]+\.[\w-]+\.[\w-]+/, // A JSON Web Token.
     /[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}/, // A UUID.
     /Root=1-[0-9a-f]{8}-[0-9a-f]{24}/, // A trace.
+    /(?<![\w-])[0-9a-f]{32}-\d+(?![\w-])/, // The revision of a deployed API.
     /(?<![\w-])[\w-]{21}[AQgw](?![\w=-])/, // A connection or a history.
     /(?<![\w-])[\w-]{15}=(?![\w=])/, // A request or a message.
     /(?<![\w+/])[\w+/]{22}==/, // The key of a handshake.
