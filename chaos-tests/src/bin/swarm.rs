@@ -9,14 +9,11 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use parking_lot::Mutex;
 use posthorn_chaos::management::now_ms;
-use posthorn_chaos::swarm::check::{check, explain, summarize};
+use posthorn_chaos::swarm::check::{Tallies, check, explain, summarize};
 use posthorn_chaos::swarm::coverage::Coverage;
 use posthorn_chaos::swarm::history::{Event, Record};
 use posthorn_chaos::swarm::plan::{Choices, Feature, Plan};
 use posthorn_chaos::{build, failures, history, releases, swarm};
-
-/// Ends a search in which nothing works, before it fills the disk.
-const FAILURES_MAX: usize = 50;
 
 /// Tests real nodes with random features and faults
 #[derive(Parser)]
@@ -33,6 +30,9 @@ struct Options {
     /// How many seeds run at the same time
     #[arg(long, default_value = "1")]
     jobs: NonZeroUsize,
+    /// Begin no further seed after this many have failed
+    #[arg(long, default_value = "50")]
+    failures_max: NonZeroUsize,
     /// Check a saved history again, without starting nodes
     #[arg(long, exclusive = true, value_name = "HISTORY")]
     check: Option<PathBuf>,
@@ -45,6 +45,7 @@ struct Search {
     began: Instant,
     seeds: Mutex<Range<u64>>,
     coverage: Mutex<Coverage>,
+    tallies: Mutex<Tallies>,
     failed: Mutex<Vec<u64>>,
 }
 
@@ -72,6 +73,7 @@ fn main() -> ExitCode {
         began: Instant::now(),
         seeds: Mutex::new(options.seeds.clone().unwrap_or(now_ms()..u64::MAX)),
         coverage: Mutex::default(),
+        tallies: Mutex::default(),
         failed: Mutex::default(),
         options,
     };
@@ -81,14 +83,16 @@ fn main() -> ExitCode {
         }
     });
     let failed = search.failed.into_inner();
-    println!("{}\nfailed seeds: {failed:?}", search.coverage.lock());
+    println!("{}\n{}\nfailed seeds: {failed:?}", search.coverage.lock(), search.tallies.lock());
     ExitCode::from(u8::from(!failed.is_empty()))
 }
 
 impl Search {
     fn next(&self) -> Option<u64> {
         let is_over = |minutes| self.began.elapsed() > Duration::from_secs(60) * minutes;
-        if self.options.minutes.is_some_and(is_over) || self.failed.lock().len() >= FAILURES_MAX {
+        if self.options.minutes.is_some_and(is_over)
+            || self.failed.lock().len() >= self.options.failures_max.get()
+        {
             return None;
         }
         self.seeds.lock().next()
@@ -103,6 +107,7 @@ impl Search {
             return self.failed.lock().push(seed);
         };
         self.coverage.lock().add(&report.records);
+        self.tallies.lock().add(&report.records);
         let elapsed = self.began.elapsed().as_secs();
         let line = format!("{elapsed:5} s  seed {seed}: {}", summarize(&report.records));
         if report.violations.is_empty() {
@@ -127,7 +132,9 @@ fn check_again(path: &Path) -> ExitCode {
         return ExitCode::from(2);
     };
     let violations = check(&records);
-    print!("{}\n{}", summarize(&records), explain(&records, &violations));
+    let mut tallies = Tallies::default();
+    tallies.add(&records);
+    print!("{}\n{tallies}\n{}", summarize(&records), explain(&records, &violations));
     ExitCode::from(u8::from(!violations.is_empty()))
 }
 

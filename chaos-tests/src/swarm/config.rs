@@ -13,9 +13,17 @@ pub const NAME: &str = "swarm";
 pub const SHORT_HISTORY: usize = 4;
 /// The limit of a client's queued or unacknowledged messages with [`Feature::SmallQueues`].
 pub const SMALL_QUEUE: usize = 24;
+/// With [`Feature::ShortLifetime`].
+pub const SHORT_LIFETIME_S: u64 = 5;
+/// Routes of the main path. Each name begins with that of its integration.
+pub const ONE_WAY_ROUTES: [&str; 3] = ["http-tell", "grpc-tell", "lambda-tell"];
+pub const TWO_WAY_ROUTES: [&str; 3] = ["http-ask", "grpc-ask", "lambda-ask"];
 
 /// The definition of the API [`NAME`].
 pub fn api(plan: &Plan, backend_url: &str) -> Value {
+    if plan.has(Feature::MainPath) {
+        return api_of_main_path(plan, backend_url);
+    }
     let mut one_way = json!({ "target": "integrations/backend" });
     let mut routes = json!({ "$connect": one_way, "$disconnect": one_way });
     one_way["route_response_selection_expression"] = "$default".into();
@@ -43,11 +51,51 @@ pub fn edge(plan: &Plan, listen: &str) -> Value {
     if plan.has(Feature::Balance) {
         edge["balance"] = json!({});
     }
+    if plan.has(Feature::ShortLifetime) {
+        edge["lifetime_s"] = SHORT_LIFETIME_S.into();
+    }
     if plan.has(Feature::SmallQueues) {
         edge["outbox_messages_max"] = SMALL_QUEUE.into();
         edge["unacknowledged_messages_max"] = SMALL_QUEUE.into();
     }
     edge
+}
+
+fn api_of_main_path(plan: &Plan, backend_url: &str) -> Value {
+    let route_to = |integration: &str| json!({ "target": format!("integrations/{integration}") });
+    let (for_events, authorizer) = if plan.has(Feature::LambdaEvents) {
+        ("lambda", "authorize")
+    } else if plan.has(Feature::GrpcEvents) {
+        ("grpc", backend_url)
+    } else {
+        ("http", backend_url)
+    };
+    let mut api = json!({
+        "route_selection_expression": "$request.body.action",
+        "routes": { "$connect": route_to(for_events) },
+        "integrations": {
+            "http": { "integration_type": "HTTP_EVENT", "integration_uri": backend_url },
+            "grpc": { "integration_type": "GRPC", "integration_uri": backend_url },
+            "lambda": { "integration_type": "AWS_PROXY", "integration_uri": "handle" },
+        },
+        "stages": { NAME: stage(plan) },
+    });
+    for key in [ONE_WAY_ROUTES, TWO_WAY_ROUTES].concat() {
+        api["routes"][key] = route_to(key.split('-').next().unwrap_or_default());
+    }
+    for key in TWO_WAY_ROUTES {
+        api["routes"][key]["route_response_selection_expression"] = "$default".into();
+    }
+    if !plan.has(Feature::NoDisconnectRoute) {
+        api["routes"]["$disconnect"] = route_to(for_events);
+    }
+    if plan.has(Feature::Authorizers) {
+        let source = ["route.request.querystring.dial"];
+        api["authorizers"]["login"] =
+            json!({ "authorizer_uri": authorizer, "identity_source": source });
+        api["routes"]["$connect"]["authorizer_id"] = "login".into();
+    }
+    api
 }
 
 /// Has only the settings that the plan needs, so that earlier releases accept it.

@@ -11,8 +11,22 @@ use clap::ValueEnum as _;
 use super::history::{Event, Record, Seen};
 use super::plan::Feature::{self, *};
 
-const SETTINGS: [Feature; 8] =
-    [Renames, Copies, ShortHistories, SmallQueues, Balance, Cells, AllCells, LastRelease];
+const SETTINGS: &[Feature] = &[
+    Renames,
+    Copies,
+    ShortHistories,
+    SmallQueues,
+    Balance,
+    Cells,
+    AllCells,
+    LastRelease,
+    MainPath,
+    Authorizers,
+    GrpcEvents,
+    LambdaEvents,
+    NoDisconnectRoute,
+    ShortLifetime,
+];
 
 #[derive(Default)]
 pub struct Coverage {
@@ -28,7 +42,7 @@ impl Coverage {
         let mut faults = 0;
         for Record { at, event } in records {
             match event {
-                Event::Plan(plan) => settings = plan.among(&SETTINGS),
+                Event::Plan(plan) => settings = plan.among(SETTINGS),
                 Event::Dial(login) => _ = kinds.insert(*at, login.kind.feature()),
                 Event::Fault { name, .. } => {
                     let all = Feature::value_variants().iter();

@@ -36,6 +36,11 @@ pub enum Event {
     Client(Time, Seen),
     /// A node has called the backend.
     Backend(Invocation),
+    /// The handler of a client's message returns. It may have made a post to that client.
+    Handled {
+        message: Time,
+        post: Option<Time>,
+    },
     Call(Call),
     Change(Change),
     /// One attempt of a call or a change has failed.
@@ -59,6 +64,8 @@ pub enum Event {
     FaultEnded(Time),
     /// From now on, these nodes of cell 0 run the last release.
     OldNodes(BTreeSet<usize>),
+    /// These nodes are no leaders when the next faults begin.
+    Followers(BTreeSet<usize>),
     /// The machine has given the harness no CPU, or its disk has not answered, since this time.
     Stalled(Time),
     /// All nodes and clients work again, and everything has its second copy.
@@ -113,8 +120,12 @@ pub enum Seen {
     Lost(Option<u16>),
     /// The client stops reading for a moment.
     Paused,
+    /// The client has written all its messages so far to the socket.
+    Flushed,
     /// The client ends its connection.
     Left,
+    /// The client that has left stops waiting for the node's kernel to confirm its last bytes.
+    Unconfirmed,
     /// The connection has ended against the client's will.
     Ended(Option<u16>, String),
     /// The message of a call, and its position.
@@ -137,7 +148,7 @@ pub struct Notice {
     pub users: Vec<String>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Invocation {
     pub id: String,
     pub route: String,
@@ -244,12 +255,21 @@ pub enum Effect {
     Harmless,
     /// Calls may fail, but nothing is lost.
     Slowness,
+    /// The same, but only in the cell of this node.
+    SlowCell(usize),
+    /// This node reaches another only through a third.
+    Detour(usize),
     /// This node shuts down in order, and starts again.
     Restart(usize),
     /// This node is frozen or cut off, or its disk hangs.
     Silence(usize),
     Crash(usize),
+    /// The backend answers with errors.
     BackendFails,
+    /// The backend cuts its sockets, and refuses new ones.
+    BackendDown,
+    /// The sockets between cells are cut, and can be opened again at once.
+    CellLinksReset,
     /// A cell cannot reach another.
     CellsApart,
 }

@@ -85,9 +85,9 @@ impl Run<'_> {
         self.workload.history().record(Event::OldNodes(self.site.old_nodes.clone()));
         self.workload.start(self.site.listeners());
         self.workload.recover().await;
-        for _ in 0..rounds {
+        for round in 0..rounds {
             sleep(self.chance.around(Duration::from_secs(1))).await;
-            self.round().await;
+            self.round(round).await;
             self.await_health().await;
             self.workload.recover().await;
             // The nodes may have noticed the fault only meanwhile.
@@ -99,20 +99,23 @@ impl Run<'_> {
         self.workload.finish().await;
     }
 
-    async fn round(&mut self) {
+    async fn round(&mut self, round: usize) {
+        self.workload.history().record(Event::Followers(self.site.followers().await));
         let mut begun = Vec::new();
-        for fault in self.choose_faults() {
+        for fault in self.choose_faults(round) {
             let name = self.workload.begin_fault(&format!("{:?}", fault.kind), fault.effect());
-            if fault.kind == Feature::FailBackend {
-                self.workload.set_backend_fails(true);
+            match fault.kind {
+                Feature::FailBackend => self.workload.set_backend_fails(true),
+                Feature::RestartBackend => self.workload.stop_backend().await,
+                _ => self.site.begin(fault).await,
             }
-            self.site.begin(fault).await;
             begun.push((fault, name));
             // The durations surround the times after which a node is suspected, paused and evicted.
             let ms = self.chance.pick(&[100, 600, 1500, 1500, 2500, 4000, 6000]);
             sleep(Duration::from_millis(ms + self.chance.below(ms / 2))).await;
         }
         self.workload.set_backend_fails(false);
+        self.workload.resume_backend();
         // A shutdown may wait for the end of the other fault.
         begun.sort_by_key(|(fault, _)| fault.kind == Feature::Restart);
         for (fault, name) in begun {
@@ -122,7 +125,7 @@ impl Run<'_> {
         }
     }
 
-    fn choose_faults(&mut self) -> Vec<Fault> {
+    fn choose_faults(&mut self, round: usize) -> Vec<Fault> {
         use Feature::{DifferingRules, LoseDisk, Overlaps, SlowDisks};
         let plan = self.plan;
         let mut candidates = Vec::new();
@@ -130,6 +133,12 @@ impl Run<'_> {
             let needs_peers = [LoseDisk, DifferingRules].contains(&kind);
             let fits = |node: &usize| !needs_peers || plan.nodes_of(plan.cells[*node]).len() > 1;
             candidates.extend((0..plan.cells.len()).filter(fits).map(|node| Fault { kind, node }));
+        }
+        // The main path begins with a lone restart and a lone crash.
+        if plan.has(Feature::MainPath)
+            && let Some(&kind) = plan.among(&[Feature::Restart, Feature::Kill]).get(round)
+        {
+            return vec![Fault { kind, node: self.chance.pick(&plan.nodes_of(0)) }];
         }
         let count = if plan.has(Overlaps) && self.chance.coin() { 2 } else { 1 };
         let mut faults = Vec::new();

@@ -10,19 +10,32 @@ use self::Feature::*;
 use super::history::{ClientKind, Target};
 use crate::chance::Chance;
 
-/// Nodes of the last release have these bugs themselves, and a cluster works like them until its last
-/// node is upgraded. A seed selects none of them, unless [`Choices`] allow it.
-const BUGS_OF_LAST_RELEASE: &[&[Feature]] = &[
-    // After a gap between cells, histories are emptied or reordered, and calls arrive late.
-    &[AllCells, CutCellLink, LastRelease],
-    &[AllCells, ResetCellLink, LastRelease],
-    &[AllCells, Freeze, LastRelease],
-    // A ban misses renamed users, and a block can lose the last message.
-    &[Renames, Revocations, LastRelease],
-    &[Renames, Blocks, LastRelease],
-    &[ReliableClients, Blocks, LastRelease],
-    // If a queue overflows during a drain, `$disconnect` names the drain as its reason.
-    &[ReliableClients, SmallQueues, Restart, LastRelease],
+/// Each plan of the main path has these.
+const MAIN_PATH: &[Feature] = &[PlainClients, Requests, Churn, Posts, CallStreams, Kill, Restart];
+/// Only plans of the main path can have these.
+const ONLY_ON_MAIN_PATH: &[Feature] = &[
+    MainPath,
+    LargeBursts,
+    LongCalls,
+    Authorizers,
+    GrpcEvents,
+    LambdaEvents,
+    NoDisconnectRoute,
+    ShortLifetime,
+    RestartBackend,
+];
+/// All plans can have these.
+const ALSO_ON_MAIN_PATH: &[Feature] = &[
+    SlowReaders,
+    HttpPosts,
+    WaitFor,
+    Closes,
+    SingleAttempts,
+    LastRelease,
+    Overlaps,
+    Freeze,
+    Reload,
+    FailBackend,
 ];
 
 pub const USERS: [&str; 4] = ["ann", "ben", "cat", "dan"];
@@ -91,6 +104,20 @@ pub enum Feature {
     /// Two faults at the same time.
     Overlaps,
 
+    /// Plain clients send bursts to routes of all types, whose handlers wait, fail and post back.
+    MainPath,
+    /// Some bursts have more bytes than a node reads ahead.
+    LargeBursts,
+    /// Some handlers take longer than a drain waits for `$disconnect`.
+    LongCalls,
+    Authorizers,
+    /// `$connect` and `$disconnect` use gRPC.
+    GrpcEvents,
+    /// `$connect`, `$disconnect` and the authorizer are Lambda functions.
+    LambdaEvents,
+    NoDisconnectRoute,
+    ShortLifetime,
+
     // All further variants are faults.
     Kill,
     Restart,
@@ -108,6 +135,8 @@ pub enum Feature {
     FailBackend,
     CutCellLink,
     ResetCellLink,
+    /// The backend cuts its sockets, and refuses new ones.
+    RestartBackend,
 }
 
 /// Faults that need network namespaces, and therefore root.
@@ -135,9 +164,6 @@ pub struct Choices {
     /// Features and faults that no run has
     #[arg(long, value_delimiter = ',', hide_possible_values = true)]
     pub without: Vec<Feature>,
-    /// Also select the combinations in which the last release has known bugs
-    #[arg(long)]
-    pub known_bugs: bool,
 }
 
 impl Choices {
@@ -147,6 +173,13 @@ impl Choices {
             self.without.iter().any(|other| other == one || one.needs() == Some(*other))
                 || self.with.iter().any(|other| !one.fits(*other))
         })
+    }
+
+    /// Odd seeds take the main path, unless the choices decide.
+    fn takes_main_path(&self, seed: u64) -> bool {
+        let is_allowed =
+            !self.without.contains(&MainPath) && self.with.iter().all(|one| one.fits(MainPath));
+        is_allowed && (seed % 2 == 1 || self.with.iter().any(|one| ONLY_ON_MAIN_PATH.contains(one)))
     }
 }
 
@@ -160,7 +193,11 @@ impl Feature {
         let excludes = |one, other| match one {
             AllCells if [Values, Versions, Presence, Watches].contains(&other) => true,
             AllCells | Cells | CutCellLink | ResetCellLink => NETWORK_FAULTS.contains(&other),
-            Deployments => [LastRelease, DifferingRules].contains(&other),
+            Deployments => other == DifferingRules,
+            GrpcEvents if other == LambdaEvents => true,
+            _ if ONLY_ON_MAIN_PATH.contains(&one) => {
+                ![MAIN_PATH, ONLY_ON_MAIN_PATH, ALSO_ON_MAIN_PATH].concat().contains(&other)
+            }
             _ => false,
         };
         !excludes(self, other) && !excludes(other, self)
@@ -174,6 +211,7 @@ impl Feature {
             ShortHistories | Arrivals | DifferingRules => Some(Histories),
             Versions => Some(Values),
             AllCells | CutCellLink | ResetCellLink => Some(Cells),
+            _ if ONLY_ON_MAIN_PATH.contains(&self) => Some(MainPath),
             _ => None,
         }
     }
@@ -184,6 +222,8 @@ impl Feature {
             Copies | Histories | GroupChanges | ClientJoins | AllCells => 70,
             Kill | Restart | Freeze | CutCellLink | ResetCellLink => 60,
             Cells | Overlaps | Balance | ShortHistories | LateAttempts | Isolate => 30,
+            LongCalls | GrpcEvents | NoDisconnectRoute | ShortLifetime => 30,
+            RestartBackend => 60,
             SmallQueues | LastRelease | LargeMessages => 20,
             _ if self.is_fault() => 20,
             _ => 50,
@@ -205,6 +245,9 @@ impl Plan {
     }
 
     pub fn random(seed: u64, choices: &Choices) -> Plan {
+        if choices.takes_main_path(seed) {
+            return Plan::of_main_path(seed, choices);
+        }
         let mut chance = Chance::new(seed);
         let mut plan = Plan { seed, ..Plan::fixed(0, &[]) };
         plan.features = select(&mut chance, choices);
@@ -278,6 +321,21 @@ impl Plan {
         is_named && self.has(Histories)
     }
 
+    fn of_main_path(seed: u64, choices: &Choices) -> Plan {
+        let mut chance = Chance::new(seed);
+        let nodes = chance.pick(&[1, 3, 3, 3, 3, 3, 3, 4]);
+        let mut plan = Plan::fixed(nodes, &[&[MainPath], MAIN_PATH, &choices.with].concat());
+        for feature in [ONLY_ON_MAIN_PATH, ALSO_ON_MAIN_PATH].concat() {
+            let is_drawn = chance.below(100) < feature.percent();
+            if is_drawn && plan.features.iter().all(|other| other.fits(feature)) {
+                plan.features.insert(feature);
+            }
+        }
+        plan.features.retain(|one| !choices.without.contains(one));
+        plan.features.insert(PlainClients);
+        Plan { seed, clients: 12, callers: 6, ..plan }
+    }
+
     /// Draws a feature from its own random numbers, so that it does not change the seed's others.
     fn select_separately(&mut self, feature: Feature, choices: &Choices) {
         let is_drawn = Chance::new(!self.seed).fork().below(100) < feature.percent()
@@ -292,7 +350,7 @@ impl Plan {
 
 fn select(chance: &mut Chance, choices: &Choices) -> BTreeSet<Feature> {
     let mut features: BTreeSet<_> = Feature::value_variants().iter().copied().collect();
-    features.remove(&Deployments);
+    features.retain(|one| *one != Deployments && !ONLY_ON_MAIN_PATH.contains(one));
     features.retain(|one| chance.below(100) < one.percent() || choices.with.contains(one));
     features.extend(choices.with.iter().filter_map(|one| one.needs()));
     features.retain(|one| !choices.without.contains(one));
@@ -301,12 +359,6 @@ fn select(chance: &mut Chance, choices: &Choices) -> BTreeSet<Feature> {
     for topology in [Cells, AllCells] {
         if features.contains(&topology) {
             features.retain(|one| one.fits(topology));
-        }
-    }
-    for bug in BUGS_OF_LAST_RELEASE {
-        if !choices.known_bugs && bug.iter().all(|one| features.contains(one)) {
-            let spare = if bug[0] == ReliableClients { &bug[1..] } else { bug };
-            features.remove(&chance.pick(spare));
         }
     }
     features

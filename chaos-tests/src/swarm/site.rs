@@ -54,6 +54,10 @@ impl Fault {
             Reload | DifferingRules => Effect::Harmless,
             FailBackend => Effect::BackendFails,
             CutCellLink => Effect::CellsApart,
+            RestartBackend => Effect::BackendDown,
+            ResetCellLink => Effect::CellLinksReset,
+            SlowDisks => Effect::SlowCell(self.node),
+            BreakLink => Effect::Detour(self.node),
             _ => Effect::Slowness,
         }
     }
@@ -75,6 +79,15 @@ impl Site {
             }
             if plan.has(Deployments) {
                 builder = builder.settings(deployer_principal());
+            }
+            if plan.has(MainPath) {
+                // With a key, a node does not look for the credentials of its machine.
+                let aws = json!({
+                    "lambda_endpoint": backend_url,
+                    "access_key_id": "SWARM",
+                    "secret_access_key_file": "aws.secret",
+                });
+                builder = builder.settings(format!("aws: {aws}\n")).file("aws.secret", "swarm");
             }
             if let Some(hosts) = &hosts {
                 builder = builder.on(hosts);
@@ -120,6 +133,17 @@ impl Site {
 
     pub(super) async fn is_healthy(&self) -> bool {
         join_all(self.clusters.iter().map(is_healthy)).await.into_iter().all(|healthy| healthy)
+    }
+
+    pub(super) async fn followers(&self) -> BTreeSet<usize> {
+        let mut followers = BTreeSet::new();
+        for node in 0..self.plan.cells.len() {
+            let (cell, index) = self.place(node);
+            if self.clusters[cell].metric(index, "posthorn_raft_is_leader").await == Some(0.0) {
+                followers.insert(node);
+            }
+        }
+        followers
     }
 
     pub(super) async fn begin(&mut self, Fault { kind, node }: Fault) {

@@ -1,6 +1,6 @@
 //! Short runs of the swarm test, with the faults that need neither root nor another binary.
 
-use posthorn_chaos::swarm::check::explain;
+use posthorn_chaos::swarm::check::{Tallies, explain};
 use posthorn_chaos::swarm::history::{Event, Record, Seen};
 use posthorn_chaos::swarm::plan::Feature::{self, *};
 use posthorn_chaos::swarm::plan::{Choices, NETWORK_FAULTS, Plan};
@@ -21,11 +21,26 @@ fn promises_hold_while_a_node_of_a_cell_is_killed() {
     run(2, Kill, &[Cells, Deployments, Requests]);
 }
 
+#[test]
+fn promises_hold_on_the_main_path_while_a_node_restarts() {
+    let choices = Choices {
+        with: vec![MainPath, Authorizers, LargeBursts, WaitFor],
+        without: vec![LastRelease, LongCalls, NoDisconnectRoute, Closes],
+    };
+    let plan = Plan { cells: vec![0; 3], ..Plan::random(1, &choices) };
+    let swarm::Report { records, violations } = swarm::run(&plan, 1, &failures::folder());
+    assert!(violations.is_empty(), "{}", explain(&records, &violations));
+    let mut tallies = Tallies::default();
+    tallies.add(&records);
+    for tally in ["requests", "replies", "lifecycle"].map(|checker| tallies.of(checker)) {
+        assert!(tally.judged > tally.excused, "{tallies}");
+    }
+}
+
 fn run(seed: u64, fault: Feature, features: &[Feature]) {
     let choices = Choices {
         with: [&[fault, ReliableClients, Copies, Posts, Publishes], features].concat(),
         without: [&NETWORK_FAULTS[..], &[LastRelease, Overlaps]].concat(),
-        known_bugs: false,
     };
     let mut plan = Plan::random(seed, &choices);
     plan.features.retain(|feature| !feature.is_fault() || *feature == fault);

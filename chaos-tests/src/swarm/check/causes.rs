@@ -3,6 +3,9 @@
 //! A fault counts from its beginning until the next recovery after its end. So two faults without a
 //! recovery in between count as two at once.
 
+use std::collections::BTreeSet;
+
+use super::reach::Reach;
 use crate::swarm::history::{Effect, Event, NEVER, Record, SECOND, Time};
 use crate::swarm::plan::Plan;
 
@@ -27,16 +30,32 @@ pub(super) struct Fault {
     pub(super) began: Time,
     ended: Time,
     recovered: Time,
+    /// Whether its node is known to have been no leader.
+    spares_leader: bool,
 }
 
 impl<'a> Causes<'a> {
     pub(super) fn of(plan: &'a Plan, records: &[Record]) -> Causes<'a> {
         let mut faults = Vec::<Fault>::new();
         let mut recoveries = Vec::new();
+        let mut followers = BTreeSet::new();
         for &Record { at, ref event } in records {
-            let new = Fault { name: at, effect: None, began: at, ended: NEVER, recovered: NEVER };
+            let new = Fault {
+                name: at,
+                effect: None,
+                began: at,
+                ended: NEVER,
+                recovered: NEVER,
+                spares_leader: false,
+            };
             match *event {
-                Event::Fault { effect, .. } => faults.push(Fault { effect: Some(effect), ..new }),
+                Event::Fault { effect, .. } => {
+                    let mut fault = Fault { effect: Some(effect), ..new };
+                    fault.spares_leader =
+                        fault.node().is_some_and(|node| followers.contains(&node));
+                    faults.push(fault);
+                }
+                Event::Followers(ref nodes) => followers.clone_from(nodes),
                 Event::Stalled(began) => {
                     faults.push(Fault { began, ended: at, recovered: at + AFTER_STALL, ..new });
                 }
@@ -66,19 +85,40 @@ impl<'a> Causes<'a> {
         self.around(from, until).any(|fault| fault.effect == Some(effect))
     }
 
-    /// Whether calls between nodes may fail or wait.
-    pub(super) fn may_disturb(&self, from: Time, until: Time) -> bool {
-        self.around(from, until).any(Fault::disturbs)
+    /// Whether a fault has touched the nodes that something needs, their links or their quorum.
+    pub(super) fn may_disturb(&self, reach: &Reach, from: Time, until: Time) -> bool {
+        let cells = BTreeSet::from_iter(reach.nodes.iter().map(|node| self.plan.cells[*node]));
+        let is_near = |node: usize| cells.contains(&self.plan.cells[node]);
+        self.around(from, until).any(|fault| match fault.effect {
+            None | Some(Effect::Slowness) => true,
+            Some(Effect::Harmless | Effect::BackendFails | Effect::BackendDown) => false,
+            Some(Effect::CellsApart | Effect::CellLinksReset) => cells.len() > 1,
+            Some(Effect::SlowCell(node)) => is_near(node),
+            Some(Effect::Detour(node)) => {
+                let lacks_third = self.around(from, until).any(|other| other.node().is_some());
+                is_near(node) && (!reach.is_post || lacks_third)
+            }
+            Some(Effect::Restart(node) | Effect::Silence(node) | Effect::Crash(node)) => {
+                reach.nodes.contains(&node)
+                    || is_near(node) && (!fault.spares_leader || self.is_double(fault))
+            }
+        })
     }
 
     /// The first fault that may end a node's run without a handover.
     pub(super) fn failure_of(&self, node: usize, from: Time, until: Time) -> Option<&Fault> {
-        self.around(from, until).find(|fault| match fault.effect {
-            Some(Effect::Crash(own)) => own == node,
-            Some(Effect::Silence(own)) => own == node && (fault.is_long() || self.is_double(fault)),
-            Some(Effect::Restart(own)) => own == node && self.is_double(fault),
-            Some(_) => false,
-            None => fault.is_long(),
+        self.around(from, until).find(|fault| self.may_end_run(fault, node))
+    }
+
+    /// Whether a node may have dropped a connection, with its socket and its queues. A lone restart
+    /// is no reason, even of a cell's only node. Nor is a crash before the connection began.
+    pub(super) fn may_cut(&self, node: usize, dialed: Time, from: Time, until: Time) -> bool {
+        let has_peers = self.plan.nodes_of(self.plan.cells[node]).len() > 1;
+        let mut faults = self.around(from, until).filter(|fault| self.may_end_run(fault, node));
+        faults.any(|fault| match fault.effect {
+            Some(Effect::Restart(_)) => has_peers && dialed < fault.ended,
+            Some(Effect::Crash(_)) => dialed < fault.ended,
+            _ => true,
         })
     }
 
@@ -95,6 +135,16 @@ impl<'a> Causes<'a> {
         let is_cut = |fault: &Fault| fault.effect == Some(Effect::CellsApart) && fault.is_long();
         self.around(from, until).any(is_cut)
             || (0..self.plan.cell_count()).any(|cell| self.may_lose_copies(cell, from, until))
+    }
+
+    fn may_end_run(&self, fault: &Fault, node: usize) -> bool {
+        match fault.effect {
+            Some(Effect::Crash(own)) => own == node,
+            Some(Effect::Silence(own)) => own == node && (fault.is_long() || self.is_double(fault)),
+            Some(Effect::Restart(own)) => own == node && self.is_double(fault),
+            Some(_) => false,
+            None => fault.is_long(),
+        }
     }
 
     /// Whether a node's fault is more than its cell must survive: the node is alone, or a second
@@ -116,12 +166,8 @@ impl Fault {
     fn node(&self) -> Option<usize> {
         match self.effect? {
             Effect::Restart(node) | Effect::Silence(node) | Effect::Crash(node) => Some(node),
-            Effect::Harmless | Effect::Slowness | Effect::BackendFails | Effect::CellsApart => None,
+            _ => None,
         }
-    }
-
-    fn disturbs(&self) -> bool {
-        !matches!(self.effect, Some(Effect::Harmless | Effect::BackendFails))
     }
 
     fn is_long(&self) -> bool {

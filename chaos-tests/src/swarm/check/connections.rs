@@ -1,18 +1,20 @@
 //! The promises for the life of a connection, and for its events at the backend.
 
-use std::collections::BTreeSet;
-
 use super::Findings;
 use super::facts::{CallFacts, Connection, Facts};
 use super::histories::{is_cut_short, may_lose_history};
+use super::reach::Reach;
+use super::routes::may_outlast_call;
+use crate::swarm::config::SHORT_LIFETIME_S;
 use crate::swarm::history::{Effect, NEVER, Operation, Outcome, SECOND, Seen, Target, Time};
 use crate::swarm::plan::{Feature, HISTORY_GROUPS};
 use crate::swarm::workload::{BLOCK_S, CLOSE_CODE, UNWELCOME};
 
 /// `$connect` is called once, before the handshake ends. `$disconnect` follows unless the backend
-/// has rejected the client, and is the last event.
+/// has rejected the client. It is the last event, and is repeated until the backend accepts it.
 pub(super) fn lifecycle(facts: &Facts<'_>, findings: &mut Findings) {
     for connection in facts.connections.values() {
+        findings.judge(usize::from(!connection.invocations.is_empty()));
         let name = connection.name;
         let of = |route| connection.invocations.iter().filter(move |(_, one)| one.route == route);
         let connect = of("$connect").next();
@@ -24,47 +26,50 @@ pub(super) fn lifecycle(facts: &Facts<'_>, findings: &mut Findings) {
         if connection.opened != NEVER && (status != 200 || connected > connection.opened) {
             findings.add("$connect has not accepted it", &[name, connected, connection.opened]);
         }
+        if status == UNWELCOME && facts.plan.has(Feature::Authorizers) {
+            findings.add("$connect follows the authorizer's rejection", &[name, connected]);
+        }
         // A successor does not know the answer that a failed node has got.
-        let has_failed = |at| facts.causes.failure_of(connection.login.node, name, at).is_some();
-        if status == UNWELCOME && disconnected != NEVER && !has_failed(disconnected) {
+        let has_failed = |at| {
+            facts.causes.failure_of(connection.login.node, name, at).is_some()
+                || facts.causes.has(Effect::BackendDown, name, at)
+        };
+        if status == UNWELCOME
+            && disconnected != NEVER
+            && !findings.excuses(has_failed(disconnected))
+        {
             findings.add("$disconnect follows a rejection", &[name, connected, disconnected]);
         }
-        let is_reported = of("$disconnect").any(|(_, one)| one.status == 200);
+        let is_reported = facts.plan.has(Feature::NoDisconnectRoute)
+            || of("$disconnect").any(|(_, one)| one.status == 200);
         if facts.finished != NEVER && connected < facts.finished && status == 200 && !is_reported {
-            findings.add("$disconnect is missing", &[name, connected, connection.ended]);
+            findings
+                .add("$disconnect is missing", &[name, connected, connection.ended, disconnected]);
         }
         for &(at, event) in connection.invocations.iter().filter(|(at, _)| *at > disconnected) {
-            if event.origin.is_some_and(|sent| !may_be_late(facts, sent, at)) {
+            if event.origin.is_some_and(|sent| !findings.excuses(may_be_late(facts, sent, at))) {
                 findings.add("an event follows $disconnect", &[name, disconnected, at]);
             }
         }
-    }
-}
-
-/// A client's messages reach their routes once and in order. No answer is invented.
-pub(super) fn requests(facts: &Facts<'_>, findings: &mut Findings) {
-    let mut arrived = BTreeSet::new();
-    for connection in facts.connections.values() {
-        let mut newest = (0, 0);
-        for &(at, event) in &connection.invocations {
-            let Some(call) = event.origin.and_then(|name| facts.calls.get(&name)) else { continue };
-            let evidence = [connection.name, call.name, newest.1, at];
-            let is_routed = call.operation == Operation::Request(event.route.clone());
-            if !is_routed || call.client != Some(connection.name) {
-                findings.add("a message has the wrong route or sender", &evidence);
+        for call in facts.requests_of(connection) {
+            // The drain of release 0.7.0 does not wait for a long call.
+            let is_known = || {
+                facts.is_at_old_node(connection)
+                    && facts.causes.has(
+                        Effect::Restart(connection.login.node),
+                        call.arrived,
+                        disconnected,
+                    )
+            };
+            if (call.arrived..call.handled).contains(&disconnected)
+                && !findings
+                    .excuses(may_outlast_call(facts, connection, call, disconnected) || is_known())
+            {
+                findings.add(
+                    "$disconnect has overtaken a handler",
+                    &[name, call.arrived, disconnected],
+                );
             }
-            if !arrived.insert(call.name) || call.reply.outcome == Outcome::Rejected {
-                findings.add("a message came twice, or was reported as not arrived", &evidence);
-            }
-            if call.name < newest.0 && !may_be_late(facts, call.name, at) {
-                findings.add("a client's messages are out of order", &evidence);
-            }
-            newest = newest.max((call.name, at));
-        }
-    }
-    for call in facts.calls.values().filter(|call| call.has_succeeded()) {
-        if matches!(call.operation, Operation::Request(_)) && !arrived.contains(&call.name) {
-            findings.add("the backend has not got an answered message", &[call.name]);
         }
     }
 }
@@ -76,11 +81,14 @@ pub(super) fn ends(facts: &Facts<'_>, findings: &mut Findings) {
         let alive = connection.messages.keys().last().map_or(0, |sent| *sent).max(connection.name);
         let close = connection.closes.first().copied().unwrap_or(NEVER);
         for &(at, seen) in &connection.seen {
+            findings.judge(matches!(seen, Seen::Lost(_) | Seen::Ended(..) | Seen::Left).into());
             let text = match seen {
-                Seen::Lost(_) if close > at && !may_lose_socket(facts, connection, at) => {
+                Seen::Lost(_)
+                    if !findings.excuses(close < at || may_lose_socket(facts, connection, at)) =>
+                {
                     "a reliable client has lost its socket without a cause"
                 }
-                Seen::Ended(..) if may_end(facts, connection, alive) => continue,
+                Seen::Ended(..) if findings.excuses(may_end(facts, connection, alive)) => continue,
                 Seen::Ended(..) if close < at => "a closed client has not got its close code",
                 Seen::Ended(..) => "a connection has ended without a cause",
                 _ => continue,
@@ -105,6 +113,7 @@ pub(super) fn finality(facts: &Facts<'_>, findings: &mut Findings) {
         ends.extend(certain.map(|call| (call.ended, call.name)));
         ends.push((connection.disconnected(), connection.disconnected()));
         let Some(&(over, cause)) = ends.iter().min() else { continue };
+        findings.judge(usize::from(over != NEVER));
         if let Some((call, at)) = connection.message_sent_after(over) {
             findings
                 .add("a message has arrived after the end", &[connection.name, cause, call, at]);
@@ -126,7 +135,9 @@ pub(super) fn bans(facts: &Facts<'_>, findings: &mut Findings) {
             until = lift.unwrap_or(NEVER).min(ban.name + Time::from(BLOCK_S - 1) * SECOND);
         }
         for (name, connection) in facts.connections.range(ban.ended..) {
-            if connection.opened < until && is_banned(facts, ban, connection) {
+            let applies = *name < until && is_banned(facts, ban, connection);
+            findings.judge(applies.into());
+            if applies && connection.opened < until {
                 findings
                     .add("a banned client has connected", &[ban.name, *name, connection.opened]);
             }
@@ -145,14 +156,15 @@ pub(super) fn is_banned(facts: &Facts<'_>, ban: &CallFacts<'_>, client: &Connect
 }
 
 /// A node that freezes just before it writes an event sends that late.
-fn may_be_late(facts: &Facts<'_>, sent: Time, arrived: Time) -> bool {
+pub(super) fn may_be_late(facts: &Facts<'_>, sent: Time, arrived: Time) -> bool {
     facts.causes.around(arrived, arrived).any(|fault| {
         matches!(fault.effect, Some(Effect::Silence(_)) | None) && sent < fault.began + SECOND / 10
     })
 }
 
 fn may_lose_socket(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
-    facts.causes.may_disturb(at, at) || may_overflow(facts, connection, at)
+    facts.causes.may_disturb(&Reach::of_connection(facts, connection, at, at), at, at)
+        || may_overflow(facts, connection, at)
 }
 
 /// `alive` is a time at which the connection had not ended yet.
@@ -161,7 +173,9 @@ fn may_end(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool 
     let is_closed_by = |fits: fn(&Operation) -> bool| {
         connection.closes.iter().any(|name| fits(&facts.calls[name].operation))
     };
-    let is_closed_in_fault = !connection.closes.is_empty() && facts.causes.may_disturb(alive, at);
+    let node = connection.login.node;
+    let is_closed_in_fault = !connection.closes.is_empty()
+        && facts.causes.may_disturb(&Reach::of_topic(facts, connection.cell), alive, at);
     match connection.close_code {
         Some(CLOSE_CODE) => is_closed_by(|call| *call == Operation::Close),
         Some(4401) => is_closed_by(|call| matches!(call, Operation::Revoke { .. })),
@@ -180,7 +194,17 @@ fn may_end(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool 
                 || is_close_interrupted(facts, connection)
         }
         Some(1012) => may_fail(facts, connection, alive),
-        None => is_closed_in_fault || may_fail(facts, connection, alive),
+        Some(1001) => {
+            let shortest = SHORT_LIFETIME_S * SECOND * 9 / 10;
+            facts.plan.has(Feature::ShortLifetime) && connection.name + shortest <= at
+        }
+        None => {
+            // The time for the close can pass while the node is frozen, or waits for a history.
+            let may_wait = facts.plan.has(Feature::Histories)
+                || connection.is_reliable()
+                || facts.causes.has(Effect::Silence(node), alive, at);
+            is_closed_in_fault && may_wait || facts.causes.may_cut(node, connection.name, alive, at)
+        }
         Some(_) => false,
     }
 }

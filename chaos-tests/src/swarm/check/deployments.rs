@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::Findings;
-use super::errors::ANSWER_MAX;
 use super::facts::Facts;
-use crate::swarm::history::{Change, Event, Failure, NEVER, Outcome, Record, TIMEOUT, Time};
+use super::reach::Reach;
+use crate::swarm::history::{
+    Change, Event, Failure, NEVER, Outcome, Record, SECOND, TIMEOUT, Time,
+};
 
 struct ChangeFacts<'a> {
     name: Time,
@@ -24,6 +26,7 @@ pub(super) fn deployments(facts: &Facts<'_>, findings: &mut Findings) {
         let connections = facts.connections.values().filter(|one| one.cell == cell);
         for &(at, event) in connections.flat_map(|one| &one.invocations) {
             if let (Some(began), Some(edition)) = (event.origin, event.edition) {
+                findings.judge(1);
                 check_edition(&changes, began, at, edition, findings);
             }
         }
@@ -92,18 +95,21 @@ fn check_revisions(changes: &[ChangeFacts<'_>], findings: &mut Findings) {
 
 fn check_errors(facts: &Facts<'_>, changes: &[ChangeFacts<'_>], findings: &mut Findings) {
     for one in changes {
+        let reach = Reach::of_cell(facts, one.change.cell);
+        findings.judge(one.failures.len());
         for &(at, failure) in &one.failures {
             let is_rival =
                 |other: &ChangeFacts<'_>| other.name != one.name && other.may_act(one.name, at);
             let has_cause = match &*failure.status {
                 "REVISION_CHANGED" => changes.iter().any(is_rival),
-                TIMEOUT if failure.took < ANSWER_MAX => true,
+                // The first attempt is often given up on purpose.
+                TIMEOUT if at == one.failures[0].0 && failure.took < 2 * SECOND => true,
                 _ => {
                     Change::may_repeat_after(failure)
-                        && facts.causes.may_disturb(at.saturating_sub(failure.took), at)
+                        && facts.causes.may_disturb(&reach, at.saturating_sub(failure.took), at)
                 }
             };
-            if !has_cause {
+            if !findings.excuses(has_cause) {
                 findings.add("a change has failed without a cause", &[one.name, at]);
             }
         }

@@ -3,35 +3,40 @@
 use super::Findings;
 use super::connections::{is_banned, may_overflow};
 use super::facts::{CallFacts, Connection, Facts};
+use super::reach::Reach;
 use crate::swarm::config::SMALL_QUEUE;
 use crate::swarm::history::{
-    Effect, Event, Failure, NEVER, Operation, SECOND, Seen, TIMEOUT, Target, Time, micros,
+    Effect, Event, Failure, NEVER, Operation, SECOND, Seen, TIMEOUT, Target, Time,
 };
 use crate::swarm::plan::Feature;
-use crate::swarm::workload::{BLOCK_S, MESSAGE_ATTEMPT_MAX, UNWELCOME};
+use crate::swarm::workload::{BLOCK_S, UNWELCOME};
 
-/// A caller that gives up earlier has only met a slow machine.
-pub(super) const ANSWER_MAX: Time = 5 * SECOND;
+/// The default of `edge.messages_in_flight_max`.
+const IN_FLIGHT_MAX: usize = 16;
+/// A client that pauses reads again after this time.
+const PAUSE_MAX: Time = 2 * SECOND;
 
 /// Each failed attempt of a call has a cause, and so has each member that a call has not reached.
 pub(super) fn calls(facts: &Facts<'_>, findings: &mut Findings) {
     for call in facts.calls.values() {
+        findings.judge(call.failures.len() + usize::from(call.has_succeeded()));
         for &(at, failure) in &call.failures {
-            if !may_fail(facts, call, failure, at) {
+            if !findings.excuses(may_fail(facts, call, failure, at)) {
                 findings.add("a call has failed without a cause", &[call.name, at]);
             }
         }
-        // A node names the missing ones just before the deadline, where others report a timeout.
-        let began = call.failures.last().map_or(call.name, |(at, _)| *at);
-        let took = call.ended.saturating_sub(began);
-        let is_impatient = (micros(MESSAGE_ATTEMPT_MAX) * 9 / 10..ANSWER_MAX).contains(&took);
         if call.reply.unknown_nodes > 0
-            && !is_impatient
-            && !may_be_unavailable(facts, call.name, call.ended)
+            && !findings.excuses(may_be_unavailable(
+                facts,
+                call,
+                call.reply.node,
+                call.name,
+                call.ended,
+            ))
         {
             findings.add("a node has not answered without a cause", &[call.name]);
         }
-        if call.reply.rejected > 0 && !facts.plan.has(Feature::SmallQueues) {
+        if call.reply.rejected > 0 && !findings.excuses(facts.plan.has(Feature::SmallQueues)) {
             findings.add("a member has rejected a call without a cause", &[call.name]);
         }
     }
@@ -41,8 +46,11 @@ pub(super) fn calls(facts: &Facts<'_>, findings: &mut Findings) {
 pub(super) fn handshakes(facts: &Facts<'_>, findings: &mut Findings) {
     for connection in facts.connections.values() {
         for &(at, seen) in &connection.seen {
+            findings.judge(
+                matches!(seen, Seen::Opened(_) | Seen::Resumed(_) | Seen::Refused(_)).into(),
+            );
             if let Seen::Refused(failure) = seen
-                && !may_refuse(facts, connection, failure, at)
+                && !findings.excuses(may_refuse(facts, connection, failure, at))
             {
                 findings.add("a handshake has failed without a cause", &[connection.name, at]);
             }
@@ -54,6 +62,7 @@ pub(super) fn handshakes(facts: &Facts<'_>, findings: &mut Findings) {
 pub(super) fn recovery(facts: &Facts<'_>, findings: &mut Findings) {
     for record in facts.records {
         match record.event {
+            Event::Recovered => findings.judge(1),
             Event::Broken(_) => findings.add("something does not work", &[record.at]),
             Event::Client(connection, Seen::Garbled(_)) => {
                 findings.add("a client has got an invalid frame", &[connection, record.at]);
@@ -61,7 +70,8 @@ pub(super) fn recovery(facts: &Facts<'_>, findings: &mut Findings) {
             _ => (),
         }
     }
-    for call in facts.calls.values() {
+    // Handlers may still post for the messages of clients that have left.
+    for call in facts.calls.values().filter(|call| !call.has(Feature::MainPath)) {
         if call.name < facts.at_rest && facts.at_rest < call.ended {
             findings.add("a call was never answered", &[call.client.unwrap_or(NEVER), call.name]);
         }
@@ -70,10 +80,7 @@ pub(super) fn recovery(facts: &Facts<'_>, findings: &mut Findings) {
 
 fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time) -> bool {
     let began = at.saturating_sub(failure.took);
-    let connection = match call.target {
-        Target::Connection(name) => facts.connections.get(&name),
-        _ => call.client.and_then(|name| facts.connections.get(&name)),
-    };
+    let connection = facts.connection_of(call);
     let is_ending = connection
         .is_some_and(|one| one.ended < at || one.closes.first().is_some_and(|close| *close < at));
     // The node was closing it, but that frame comes last.
@@ -82,7 +89,8 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
     let is_away = connection.is_some_and(|one| was_away(one, call.name, at));
     let has_ended_unseen =
         is_away && call.failures.iter().any(|(_, own)| own.status == "CONNECTION_GONE");
-    let is_request = matches!(call.operation, Operation::Request(_));
+    let is_hub_client = connection.is_some_and(|one| one.login.kind.uses_hub());
+    let is_first = call.failures.first().is_some_and(|(first, _)| *first == at);
     match &*failure.status {
         // The checkers `finality` and `ends` judge this.
         "CONNECTION_GONE" => true,
@@ -96,33 +104,76 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
             _ => false,
         },
         "CLIENT_TOO_SLOW" => facts.plan.has(Feature::SmallQueues),
-        // They fill the window of a node that is short of processor time.
-        "OVERLOADED" | "429" if facts.plan.has(Feature::LargeMessages) => true,
-        TIMEOUT if failure.took < ANSWER_MAX => true,
+        "OVERLOADED" if may_find_window_full(facts, call, began, at) => true,
+        TIMEOUT if is_first && call.has(Feature::LateAttempts) => true,
         _ if !failure.is_temporary() => false,
-        _ if is_request && facts.causes.has(Effect::BackendFails, began, at) => true,
-        _ if call.has(Feature::WaitFor) && (is_away || is_ending) => true,
+        _ if call.status >= 500 => true,
+        _ if call.is_request() && facts.causes.has(Effect::BackendDown, began, at) => true,
+        TIMEOUT if call.has(Feature::WaitFor) && may_delay_pong(facts, call, at) => true,
+        _ if call.has(Feature::WaitFor) && (is_away || is_ending || precedes_close) => true,
         // A repetition gets the answer of the first post.
-        _ if call.has(Feature::WaitFor) => may_be_unavailable(facts, call.name, at),
+        _ if call.has(Feature::WaitFor) => {
+            let mut nodes = call.failures.iter().map(|(_, attempt)| attempt.node);
+            nodes.any(|node| may_be_unavailable(facts, call, node, call.name, at))
+        }
         "OUTCOME_UNKNOWN" | "504"
             if (is_ending || has_ended_unseen) && facts.plan.has(Feature::Copies) =>
         {
             true
         }
-        _ if call.client.is_some() && (is_ending || precedes_close) => true,
-        _ => may_be_unavailable(facts, began, at),
+        _ if call.client.is_some() && is_hub_client && (is_ending || precedes_close) => true,
+        _ => may_be_unavailable(facts, call, failure.node, began, at),
     }
 }
 
-/// Whether there was a fault, or `edge.balance` may have moved a connection.
-fn may_be_unavailable(facts: &Facts<'_>, from: Time, until: Time) -> bool {
-    let is_moving = |one: &Connection<'_>| was_away(one, from.saturating_sub(SECOND), until);
-    facts.causes.may_disturb(from, until)
-        || facts.plan.has(Feature::Balance) && facts.connections.values().any(is_moving)
+/// Large publishes fill the window of a node that is short of CPU time. Posts do not use it.
+fn may_find_window_full(facts: &Facts<'_>, call: &CallFacts<'_>, from: Time, until: Time) -> bool {
+    let mut others = facts.calls.range(..until).map(|(_, other)| other);
+    !call.is_post()
+        && others.any(|other| {
+            other.has(Feature::LargeMessages) && !other.is_post() && other.ended > from
+        })
+}
+
+/// Whether the client has paused, or its Pong is behind more messages than the node reads ahead.
+/// Release 0.7.0 does not read ahead.
+fn may_delay_pong(facts: &Facts<'_>, post: &CallFacts<'_>, at: Time) -> bool {
+    let Some(connection) = facts.connection_of(post) else { return false };
+    let is_pause = |(began, seen): &(Time, &Seen)| {
+        matches!(seen, Seen::Paused) && *began < at && post.name < began + PAUSE_MAX
+    };
+    let mut waiting = facts.requests_of(connection);
+    waiting.retain(|message| message.name < at && message.handled > post.name);
+    connection.seen.iter().any(is_pause)
+        || waiting.iter().any(|message| message.has(Feature::LargeBursts))
+        || waiting.len() >= IN_FLIGHT_MAX && facts.is_at_old_node(connection)
+}
+
+/// Whether a fault has touched an attempt at this node, or one of its connections was moving.
+fn may_be_unavailable(
+    facts: &Facts<'_>,
+    call: &CallFacts<'_>,
+    node: usize,
+    from: Time,
+    until: Time,
+) -> bool {
+    let is_involved = |one: &&Connection<'_>| {
+        call.client == Some(one.name)
+            || call.names(one)
+            || one.membership.is_possible(&call.target, from, until)
+    };
+    let mut involved = facts.connections.values().filter(is_involved);
+    facts.causes.may_disturb(&Reach::of_call(facts, call, node, from, until), from, until)
+        || involved.any(|one| may_be_moving(facts, one, from, until))
+}
+
+/// With `edge.balance`, a connection moves when its client resumes.
+fn may_be_moving(facts: &Facts<'_>, connection: &Connection<'_>, from: Time, until: Time) -> bool {
+    facts.plan.has(Feature::Balance) && was_away(connection, from.saturating_sub(SECOND), until)
 }
 
 /// Whether a reliable client lacked a working socket at some moment of this time.
-fn was_away(connection: &Connection<'_>, from: Time, until: Time) -> bool {
+pub(super) fn was_away(connection: &Connection<'_>, from: Time, until: Time) -> bool {
     let mut is_away = false;
     for &(at, seen) in connection.seen.iter().take_while(|(at, _)| *at < until) {
         match seen {
@@ -138,11 +189,14 @@ fn may_refuse(facts: &Facts<'_>, connection: &Connection<'_>, failure: &Failure,
     let began = at.saturating_sub(failure.took);
     let calls = facts.calls.range(..at).map(|(_, call)| call);
     let mut bans = calls.filter(|call| is_banned(facts, call, connection));
+    let has_backend_failed = connection.opened > at
+        && (connection.invocations.first().is_some_and(|(_, connect)| connect.status >= 500)
+            || facts.causes.has(Effect::BackendDown, began, at));
     match &*failure.status {
         status if status == UNWELCOME.to_string() => connection.login.is_unwelcome,
         "401" => bans.any(|ban| ban.operation != Operation::Block),
+        "403" if facts.plan.has(Feature::Authorizers) => connection.login.is_unwelcome,
         "403" => bans.any(|ban| ban.operation == Operation::Block && began < lifted(facts, ban)),
-        TIMEOUT if failure.took < ANSWER_MAX => true,
         // A backend has closed the user's connections during the handshake.
         "503" if connection.opened > at && !connection.closes.is_empty() => true,
         "503"
@@ -152,8 +206,13 @@ fn may_refuse(facts: &Facts<'_>, connection: &Connection<'_>, failure: &Failure,
         {
             true
         }
-        "500" | "502" | "503" if facts.causes.has(Effect::BackendFails, began, at) => true,
-        _ => failure.is_temporary() && may_be_unavailable(facts, began, at),
+        "500" | "502" | "503" if has_backend_failed => true,
+        _ if !failure.is_temporary() => false,
+        _ => {
+            let reach = Reach::of_handshake(facts, connection, failure.node, began, at);
+            facts.causes.may_disturb(&reach, began, at)
+                || may_be_moving(facts, connection, began, at)
+        }
     }
 }
 

@@ -36,6 +36,7 @@ pub(super) struct Connection<'a> {
     /// When a node has first reported a second copy.
     pub(super) protected: Time,
     /// When a node has reported these nodes as owner and standby, by the IDs within their cell.
+    /// Without a standby, both are the owner.
     pub(super) places: Vec<(Time, [u32; 2])>,
     pub(super) seen: Vec<(Time, &'a Seen)>,
     /// When the message of each call has first arrived.
@@ -52,6 +53,13 @@ pub(super) struct CallFacts<'a> {
     pub(super) ended: Time,
     pub(super) reply: Reply,
     pub(super) failures: Vec<(Time, &'a Failure)>,
+    /// When a client's message has first reached the backend, and the status of the answer.
+    pub(super) arrived: Time,
+    pub(super) status: u16,
+    /// When its handler has returned.
+    pub(super) handled: Time,
+    /// The post that its handler has made.
+    pub(super) post: Option<Time>,
 }
 
 impl<'a> Facts<'a> {
@@ -99,15 +107,40 @@ impl<'a> Facts<'a> {
             Event::Backend(invocation) if invocation.route == "$connect" => {
                 self.connections.get_mut(&invocation.origin?)?.id = &invocation.id;
             }
-            Event::Located { connection, owner, standby: Some(standby) } => {
+            Event::Located { connection, owner, standby } => {
                 let connection = self.connections.get_mut(connection)?;
-                connection.protected = connection.protected.min(at);
-                connection.places.push((at, [*owner, *standby]));
+                if standby.is_some() {
+                    connection.protected = connection.protected.min(at);
+                }
+                connection.places.push((at, [*owner, standby.unwrap_or(*owner)]));
             }
             Event::Call(call) => {
                 let reply = Reply { outcome: Outcome::Unknown, ..Reply::default() };
                 let failures = Vec::new();
-                self.calls.insert(at, CallFacts { name: at, call, ended: NEVER, reply, failures });
+                self.calls.insert(
+                    at,
+                    CallFacts {
+                        name: at,
+                        call,
+                        ended: NEVER,
+                        reply,
+                        failures,
+                        arrived: NEVER,
+                        status: 0,
+                        handled: NEVER,
+                        post: None,
+                    },
+                );
+            }
+            Event::Backend(invocation) => {
+                let call = self.calls.get_mut(&invocation.origin?)?;
+                call.arrived = call.arrived.min(at);
+                call.status = invocation.status;
+            }
+            Event::Handled { message, post } => {
+                let call = self.calls.get_mut(message)?;
+                call.handled = at;
+                call.post = *post;
             }
             Event::Failed(call, failure) => self.calls.get_mut(call)?.failures.push((at, failure)),
             Event::Done(call, reply) => {
@@ -134,6 +167,26 @@ impl<'a> Facts<'a> {
                 && call.reaches_cell(self.plan, connection)
                 && connection.membership.is_certain(&call.target, call.name, call.ended)
         })
+    }
+
+    /// The messages that a client has sent to routes, in order.
+    pub(super) fn requests_of(&self, connection: &Connection<'_>) -> Vec<&CallFacts<'a>> {
+        let calls = self.calls.range(connection.name..connection.ended).map(|(_, call)| call);
+        calls.filter(|call| call.is_request() && call.client == Some(connection.name)).collect()
+    }
+
+    /// The connection that a call addresses, or else the one that makes it.
+    pub(super) fn connection_of(&self, call: &Call) -> Option<&Connection<'a>> {
+        match call.target {
+            Target::Connection(name) => self.connections.get(&name),
+            _ => self.connections.get(&call.client?),
+        }
+    }
+
+    /// Whether a connection was opened at a node of the last release.
+    pub(super) fn is_at_old_node(&self, connection: &Connection<'_>) -> bool {
+        let old = self.old_nodes.range(..connection.opened).next_back();
+        old.is_some_and(|(_, nodes)| nodes.contains(&connection.login.node))
     }
 
     /// Whether a connection must have everything that it will ever get.
@@ -181,6 +234,15 @@ impl<'a> Connection<'a> {
         self.login.kind == ClientKind::Reliable
     }
 
+    /// Whether a drain or the end of its lifetime has closed it.
+    pub(super) fn is_closed_by_node(&self) -> bool {
+        matches!(self.close_code, Some(1001 | 1012))
+    }
+
+    pub(super) fn has_left(&self) -> bool {
+        self.seen.iter().any(|(_, seen)| matches!(seen, Seen::Left))
+    }
+
     pub(super) fn notices(&self, name: &'static str) -> impl Iterator<Item = (Time, &'a Notice)> {
         self.seen.iter().filter_map(move |(at, seen)| match seen {
             Seen::Notice(notice) if notice.name == name => Some((*at, notice)),
@@ -208,6 +270,14 @@ impl<'a> Connection<'a> {
 }
 
 impl CallFacts<'_> {
+    pub(super) fn is_request(&self) -> bool {
+        matches!(self.operation, Operation::Request(_))
+    }
+
+    pub(super) fn is_post(&self) -> bool {
+        matches!((&self.operation, &self.target), (Operation::Send { .. }, Target::Connection(_)))
+    }
+
     pub(super) fn has_succeeded(&self) -> bool {
         self.reply.outcome == Outcome::Succeeded
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Findings;
 use super::facts::{Connection, Facts};
+use super::reach::Reach;
 use crate::swarm::history::{Effect, NEVER, Notice, Operation, Seen, Target, Time};
 use crate::swarm::plan::Feature;
 
@@ -12,6 +13,7 @@ use crate::swarm::plan::Feature;
 pub(super) fn positions(facts: &Facts<'_>, findings: &mut Findings) {
     let mut owners = BTreeMap::new();
     let mut claim = |position: &str, call: Time, at: Time| {
+        findings.judge(1);
         let (other, its) = *owners.entry(position.to_owned()).or_insert((call, at));
         if other != call {
             findings.add("two messages have one position", &[other, its, call, at]);
@@ -87,7 +89,8 @@ pub(super) fn resets(facts: &Facts<'_>, findings: &mut Findings) {
                         || is_closed_in_doubt(facts, connection, at)
                 }
             };
-            if !has_cause {
+            findings.judge(1);
+            if !findings.excuses(has_cause) {
                 let [join, removal] = connection.membership.evidence(&reset.topic, at);
                 findings.add("a reset has no cause", &[connection.name, join, removal, at]);
             }
@@ -98,8 +101,17 @@ pub(super) fn resets(facts: &Facts<'_>, findings: &mut Findings) {
 /// A cell is absent only for a reason. A message that one cell has stored reaches the readers of
 /// all others, or these get a reset.
 pub(super) fn cells(facts: &Facts<'_>, findings: &mut Findings) {
+    if facts.plan.has(Feature::AllCells) {
+        findings.judge(
+            facts
+                .calls
+                .values()
+                .filter(|call| !matches!(call.target, Target::Connection(_)))
+                .count(),
+        );
+    }
     for call in facts.calls.values().filter(|call| call.reply.absent_cells > 0) {
-        if !facts.causes.may_lack_cell(call.name, call.ended) {
+        if !findings.excuses(facts.causes.may_lack_cell(call.name, call.ended)) {
             findings.add("a cell that works was skipped", &[call.name]);
         }
     }
@@ -113,7 +125,7 @@ pub(super) fn cells(facts: &Facts<'_>, findings: &mut Findings) {
                 && connection.membership.is_certain(&call.target, call.name, facts.at_rest)
                 && !connection.messages.contains_key(&call.name)
                 && !connection.is_reset(&call.target, call.name, NEVER)
-                && (replicates(facts)
+                && (facts.plan.has(Feature::AllCells)
                     || !ends.iter().any(|end| facts.causes.has(*end, call.name, call.ended)))
             {
                 findings.add("only some readers have a message", &[connection.name, call.name]);
@@ -124,18 +136,12 @@ pub(super) fn cells(facts: &Facts<'_>, findings: &mut Findings) {
 
 pub(super) fn may_lose_history(facts: &Facts<'_>, cell: usize, from: Time, until: Time) -> bool {
     let Facts { plan, causes, .. } = facts;
-    if replicates(facts) {
+    if facts.plan.has(Feature::AllCells) {
         // Other cells learn of a loss with the next entry, however late that is.
         return (0..plan.cell_count())
             .any(|own| causes.may_lose_copies(own, if own == cell { from } else { 0 }, until));
     }
     causes.may_lose_copies(cell, from, until)
-        || plan.has(Feature::AllCells) && causes.may_lack_cell(from, until)
-}
-
-/// Nodes of release 0.6 only report gaps.
-pub(super) fn replicates(facts: &Facts<'_>) -> bool {
-    facts.plan.has(Feature::AllCells) && !facts.plan.has(Feature::LastRelease)
 }
 
 /// Whether a backend has closed the client while another cell could not be asked for its messages.
@@ -156,7 +162,9 @@ pub(super) fn is_cut_short(
     // The reset is in the queue before any message that was sent after the removal.
     let mut recent = removals
         .filter(|one| connection.message_sent_after(one.over).is_none_or(|(_, got)| got > at));
-    recent.any(|one| one.is_by_client || is_tight || facts.causes.may_disturb(one.began, at))
+    let reach = Reach::of_topic(facts, connection.cell);
+    recent
+        .any(|one| one.is_by_client || is_tight || facts.causes.may_disturb(&reach, one.began, at))
 }
 
 /// The number and the epoch of a position.

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Findings;
 use super::facts::{CallFacts, Connection, Facts};
-use super::histories::replicates;
-use crate::swarm::history::{ClientKind, Effect, NEVER, Operation, Outcome, Seen, Target, Time};
+use crate::swarm::history::{ClientKind, NEVER, Operation, Outcome, Seen, Target, Time};
 use crate::swarm::plan::Feature;
 use crate::swarm::workload::STREAM_PIECES;
 
@@ -18,6 +17,7 @@ pub(super) fn recipients(facts: &Facts<'_>, findings: &mut Findings) {
     for connection in facts.connections.values() {
         for &(at, seen) in &connection.seen {
             let (Seen::Message(name, _) | Seen::Value(_, Some(name))) = *seen else { continue };
+            findings.judge(1);
             let Some(call) = facts.calls.get(&name) else {
                 findings.add("nobody has sent this message", &[at]);
                 continue;
@@ -34,8 +34,8 @@ pub(super) fn recipients(facts: &Facts<'_>, findings: &mut Findings) {
             } else if !membership.is_possible(&call.target, name, at) {
                 "the connection was no member"
             } else if is_fenced
-                && !may_stray(facts, call, connection, at)
                 && !membership.is_possible(&call.target, name, call.over())
+                && !findings.excuses(may_stray(facts, call, connection, at))
             {
                 "a late attempt has reached a newer member"
             } else {
@@ -51,6 +51,7 @@ pub(super) fn recipients(facts: &Facts<'_>, findings: &mut Findings) {
 pub(super) fn once(facts: &Facts<'_>, findings: &mut Findings) {
     for connection in facts.connections.values() {
         for sequence in sequences(facts, connection) {
+            findings.judge(sequence.len());
             let mut arrivals = BTreeMap::new();
             for (at, call) in sequence {
                 if let Some(first) = arrivals.insert(call.name, at) {
@@ -65,6 +66,7 @@ pub(super) fn once(facts: &Facts<'_>, findings: &mut Findings) {
 pub(super) fn order(facts: &Facts<'_>, findings: &mut Findings) {
     for connection in facts.connections.values() {
         for sequence in sequences(facts, connection) {
+            findings.judge(sequence.len());
             let mut newest = (0, 0);
             let mut newest_of_cell = BTreeMap::new();
             let mut newest_in_stream = BTreeMap::new();
@@ -73,13 +75,16 @@ pub(super) fn order(facts: &Facts<'_>, findings: &mut Findings) {
                 let evidence = |(other, its)| [connection.name, call.name, other, its, at];
                 if is_accepted(facts, call, connection)
                     && call.ended < newest.0
-                    && !may_stray(facts, call, connection, at)
+                    && !findings.excuses(may_stray(facts, call, connection, at))
                 {
                     findings.add("a later call has overtaken this message", &evidence(newest));
                 }
                 newest = newest.max(own);
                 let of_cell = newest_of_cell.entry(call.cell).or_insert(own);
-                if replicates(facts) && !call.reply.position.is_empty() && call.ended < of_cell.0 {
+                if facts.plan.has(Feature::AllCells)
+                    && !call.reply.position.is_empty()
+                    && call.ended < of_cell.0
+                {
                     findings.add("messages of one cell are out of order", &evidence(*of_cell));
                 }
                 *of_cell = own.max(*of_cell);
@@ -99,6 +104,7 @@ pub(super) fn order(facts: &Facts<'_>, findings: &mut Findings) {
 pub(super) fn delivery(facts: &Facts<'_>, findings: &mut Findings) {
     for connection in facts.connections.values() {
         for call in facts.sent_to(connection) {
+            findings.judge(call.has_succeeded().into());
             if connection.messages.contains_key(&call.name) || !call.has_succeeded() {
                 continue;
             }
@@ -107,6 +113,7 @@ pub(super) fn delivery(facts: &Facts<'_>, findings: &mut Findings) {
             } else {
                 loss(facts, call, connection)
             };
+            findings.excuses(proof.is_none());
             if let Some((text, at)) = proof {
                 let [join, removal] = connection.membership.evidence(&call.target, at);
                 let close = connection.closes.first().copied().unwrap_or(NEVER);
@@ -126,6 +133,7 @@ pub(super) fn receipts(facts: &Facts<'_>, findings: &mut Findings) {
             findings.add("no reliable client has the message that has arrived", &[call.name]);
         }
         let is_answered = call.has(Feature::WaitFor) && call.has_succeeded();
+        findings.judge((is_answered || call.reply.has_arrived).into());
         let cannot_answer = |one: &Connection<'_>| one.login.kind == ClientKind::EventStream;
         let is_right = |one| has_it(one) || cannot_answer(one) || one.ended < call.ended;
         if is_answered && !recipients.any(is_right) {
@@ -139,12 +147,13 @@ pub(super) fn streams(facts: &Facts<'_>, findings: &mut Findings) {
     for connection in facts.connections.values() {
         for &(at, seen) in &connection.seen {
             let Seen::StreamCompleted(name) = *seen else { continue };
+            findings.judge(1);
             let sender = facts.calls.get(&name).and_then(|first| first.client);
             let pieces = facts.calls.range(name..).filter(|(_, call)| call.client == sender);
             for (piece, call) in pieces.take(STREAM_PIECES) {
                 if connection.membership.is_certain(&call.target, name, at)
                     && !connection.messages.contains_key(piece)
-                    && !may_lack_room(facts, connection)
+                    && !findings.excuses(may_lack_room(facts, connection))
                 {
                     findings.add("a complete stream lacks a piece", &[connection.name, *piece, at]);
                 }
@@ -180,16 +189,14 @@ fn is_accepted(facts: &Facts<'_>, call: &CallFacts<'_>, connection: &Connection<
 }
 
 /// Whether a publish from before a join may reach the new member late. With two copies, its node
-/// must ask the publishing node about that, which needs both to work and protocol version 6.
+/// must ask the publishing node about that, which needs both to work.
 fn may_stray(
     facts: &Facts<'_>,
     call: &CallFacts<'_>,
     connection: &Connection<'_>,
     at: Time,
 ) -> bool {
-    let cannot_ask = facts.plan.has(Feature::LastRelease)
-        || facts.causes.may_lose_copies(connection.cell, call.name, at);
-    cannot_ask
+    facts.causes.may_lose_copies(connection.cell, call.name, at)
         && facts.plan.has(Feature::Copies)
         && !facts.plan.has_history(&call.target)
         && !connection.membership.is_certain(&call.target, call.name, call.ended)
@@ -214,9 +221,8 @@ fn loss(
     // A publish succeeds without a connection that is closing, but a post does not.
     let is_post = matches!(call.target, Target::Connection(_));
     let node = connection.login.node;
-    let is_drained = connection.close_code == Some(1012)
-        && facts.causes.has(Effect::Restart(node), connection.ended, connection.ended)
-        && facts.causes.failure_of(node, call.name, connection.ended).is_none();
+    let is_drained = connection.is_closed_by_node()
+        && !facts.causes.may_cut(node, connection.name, call.name, connection.ended);
     if !connection.is_reliable() && (is_post && is_drained || is_closed_after(call, connection)) {
         return Some(("an accepted message was not written before the close", connection.ended));
     }
@@ -236,14 +242,15 @@ fn loss_from_history(
     let removed = removals.iter().find(|one| one.is_certain).map_or(NEVER, |one| one.over);
     // While a cell is absent, only the messages of one cell keep their order there.
     let is_stored = is_accepted(facts, call, connection);
-    let follows = |later: &CallFacts<'_>| is_stored || later.cell == call.cell && replicates(facts);
+    let follows = |later: &CallFacts<'_>| {
+        is_stored || later.cell == call.cell && facts.plan.has(Feature::AllCells)
+    };
     let is_proof = |later: &CallFacts<'_>| {
         later.name > removed || follows(later) && later.target == call.target
     };
     let (text, at) = match arrival_after(facts, call, connection, is_proof) {
         Some(at) if at > removed => ("a removal has lost the last message", at),
         Some(at) => ("a history has skipped a message", at),
-        None if has_resumed_into_old_close(facts, connection) => return None,
         None if is_closed_after(call, connection) => {
             ("a close has lost the last message", connection.ended)
         }
@@ -252,21 +259,6 @@ fn loss_from_history(
     // A client that leaves gets only what is in its queue.
     let has_left = removals.iter().any(|one| one.is_by_client && one.began < at.min(removed));
     (!has_left && !connection.is_reset(&call.target, call.name, at)).then_some((text, at))
-}
-
-/// A node of 0.6.0 does not send 4410 to a client that was away when its close began.
-fn has_resumed_into_old_close(facts: &Facts<'_>, connection: &Connection<'_>) -> bool {
-    let close = connection.closes.first().copied().unwrap_or(NEVER);
-    matches!(connection.close_code, Some(4000..4410))
-        && connection.seen.iter().any(|(at, seen)| *at > close && matches!(seen, Seen::Resumed(_)))
-        && has_ended_at_old_node(facts, connection)
-}
-
-fn has_ended_at_old_node(facts: &Facts<'_>, connection: &Connection<'_>) -> bool {
-    let old_nodes = facts.old_nodes.range(..connection.ended).next_back();
-    let end = connection.invocations.iter().find(|(_, call)| call.route == "$disconnect");
-    let node = end.and_then(|(_, call)| call.run.split_once('/')?.0.parse().ok());
-    connection.cell == 0 && old_nodes.zip(node).is_some_and(|((_, old), node)| old.contains(&node))
 }
 
 /// Whether the client has got the close code of a backend that had waited for this call.

@@ -11,12 +11,14 @@ mod facts;
 mod histories;
 mod membership;
 mod messages;
+mod reach;
+mod routes;
 mod state;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
 
 use self::facts::Facts;
 use super::history::{Event, Record, SECOND, Seen, Time};
@@ -38,7 +40,8 @@ pub const CHECKERS: &[(&str, Checker)] = &[
     ("lists", state::lists),
     ("presence", state::presence),
     ("lifecycle", connections::lifecycle),
-    ("requests", connections::requests),
+    ("requests", routes::requests),
+    ("replies", routes::replies),
     ("ends", connections::ends),
     ("finality", connections::finality),
     ("bans", connections::bans),
@@ -56,12 +59,57 @@ pub struct Violation {
     pub evidence: Vec<Time>,
 }
 
+#[derive(Default)]
 pub struct Findings {
     checker: &'static str,
     violations: Vec<Violation>,
+    tallies: Tallies,
+}
+
+/// How much each checker had to check.
+#[derive(Default)]
+pub struct Tallies(BTreeMap<&'static str, Tally>);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// The cases that the promise is about.
+    pub judged: usize,
+    /// The cases that would be violations without their cause in the history.
+    pub excused: usize,
+}
+
+impl Tallies {
+    pub fn add(&mut self, records: &[Record]) {
+        *self = examine(records, std::mem::take(self)).tallies;
+    }
+
+    pub fn of(&self, checker: &str) -> Tally {
+        self.0.get(checker).copied().unwrap_or_default()
+    }
+}
+
+impl fmt::Display for Tallies {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:12}{:>10}{:>10}", "checker", "judged", "excused")?;
+        for (checker, _) in CHECKERS {
+            let Tally { judged, excused } = self.of(checker);
+            write!(f, "\n{checker:12}{judged:10}{excused:10}")?;
+        }
+        Ok(())
+    }
 }
 
 impl Findings {
+    fn judge(&mut self, cases: usize) {
+        self.tallies.0.entry(self.checker).or_default().judged += cases;
+    }
+
+    /// Counts a case if it has a cause, and returns whether it has.
+    fn excuses(&mut self, has_cause: bool) -> bool {
+        self.tallies.0.entry(self.checker).or_default().excused += usize::from(has_cause);
+        has_cause
+    }
+
     fn add(&mut self, text: &'static str, evidence: &[Time]) {
         let evidence = evidence.to_vec();
         self.violations.push(Violation { checker: self.checker, text, evidence });
@@ -70,13 +118,17 @@ impl Findings {
 
 /// Checks a history, which may be unfinished.
 pub fn check(records: &[Record]) -> Vec<Violation> {
+    examine(records, Tallies::default()).violations
+}
+
+fn examine(records: &[Record], tallies: Tallies) -> Findings {
     let facts = Facts::of(records);
-    let mut findings = Findings { checker: "", violations: Vec::new() };
+    let mut findings = Findings { tallies, ..Findings::default() };
     for (name, checker) in CHECKERS {
         findings.checker = name;
         checker(&facts, &mut findings);
     }
-    findings.violations
+    findings
 }
 
 /// Shows the first violation of each kind: its records, their answers, and the faults around them.

@@ -26,7 +26,7 @@ pub(super) fn values(facts: &Facts<'_>, findings: &mut Findings) {
             if *cell == connection.cell
                 && call.has_succeeded()
                 && shown.get(key) != expected
-                && !facts.causes.may_lose_copies(*cell, call.name, facts.at_rest)
+                && !findings.excuses(facts.causes.may_lose_copies(*cell, call.name, facts.at_rest))
             {
                 findings
                     .add("a reader lacks the last change of a key", &[connection.name, call.name]);
@@ -47,10 +47,11 @@ fn replay_values<'a>(
         match seen {
             Seen::Value(key, None) => _ = shown.remove(key),
             Seen::Value(key, Some(call)) => {
+                findings.judge(1);
                 shown.insert(key, *call);
                 if let Some((newer, its)) = newest.insert(key, (*call, at))
                     && newer > *call
-                    && !facts.causes.may_lose_copies(connection.cell, newer, at)
+                    && !findings.excuses(facts.causes.may_lose_copies(connection.cell, newer, at))
                 {
                     findings
                         .add("a value has gone back", &[connection.name, *call, newer, its, at]);
@@ -68,6 +69,8 @@ pub(super) fn lists(facts: &Facts<'_>, findings: &mut Findings) {
     let lists = facts.calls.values().filter(|call| call.operation == Operation::List);
     for call in lists.filter(|call| call.has_succeeded()) {
         let is_whole = call.reply.unknown_nodes == 0 && call.reply.absent_cells == 0;
+        findings.judge(1);
+        findings.excuses(!is_whole);
         for connection in facts.connections.values() {
             let membership = &connection.membership;
             let is_reached = call.reaches_cell(facts.plan, connection);
@@ -104,6 +107,7 @@ pub(super) fn presence(facts: &Facts<'_>, findings: &mut Findings) {
     let Some(end) = facts.records.iter().position(|record| record.at == rest) else { return };
     let watched =
         facts.records[..end].iter().rfind(|one| matches!(one.event, Event::Watched { .. }));
+    findings.judge(watched.iter().len());
     if let Some(record) = watched
         && let Event::Watched { group, members } = &record.event
         && !is_right(0, &Target::Group(group.clone()), members, |one| one.id.to_owned())
@@ -120,6 +124,7 @@ pub(super) fn presence(facts: &Facts<'_>, findings: &mut Findings) {
             let lists =
                 member.notices("online").filter(|(at, one)| one.topic == group && *at < rest);
             let (at, users) = lists.last().map_or((rest, &[][..]), |(at, one)| (at, &one.users));
+            findings.judge(1);
             if !is_right(member.cell, &group, users, |one| one.login.user.clone()) {
                 findings.add("a member does not see who is online", &[member.name, at]);
             }

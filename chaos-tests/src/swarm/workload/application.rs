@@ -44,9 +44,6 @@ impl Application {
             if shared.rest.run_until_cancelled(pause).await.is_none() {
                 return;
             }
-            if shared.is_calm.load(Ordering::SeqCst) {
-                continue;
-            }
             // While the chosen client has no connection, the calls go to an earlier one.
             let number = self.chance.below(shared.clients.len() as u64) as usize;
             client = shared.clients[number].lock().clone().or(client);
@@ -64,9 +61,11 @@ impl Application {
         let range = if self.number.is_multiple_of(2) { 60 } else { 100 };
         let action = match self.chance.below(range) {
             0..15 => Posts,
+            15..30 if self.shared.plan.has(MainPath) => Posts,
             15..60 => Publishes,
             60..88 => GroupChanges,
             88..92 => Lists,
+            _ if self.shared.is_calm.load(Ordering::SeqCst) => return,
             92..94 => Closes,
             // Two backends would lift each other's blocks.
             94..97 if self.number == 1 => Revocations,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
@@ -14,7 +15,8 @@ use crate::swarm::history::{
 };
 use crate::swarm::plan::Feature;
 
-pub const MESSAGE_ATTEMPT_MAX: Duration = Duration::from_secs(2);
+/// During a fault, a backend soon tries another node.
+const MESSAGE_ATTEMPT_MAX: Duration = Duration::from_secs(2);
 pub(super) const CHANGE_ATTEMPT_MAX: Duration = Duration::from_secs(8);
 /// Shorter than the two minutes for which nodes keep an idempotency key.
 pub(super) const CALL_MAX: Duration = Duration::from_secs(100);
@@ -90,7 +92,7 @@ impl Caller {
         let names: Vec<_> = (0..2 + self.chance.below(4)).map(begin).collect();
         let began = Instant::now();
         let all = Attempt { shared, node: shared.node(node), name: 0, call: &call, number: None };
-        let answers = attempt(node, MESSAGE_ATTEMPT_MAX, Box::pin(all.stream(&names))).await;
+        let answers = attempt(node, self.message_time_max(), Box::pin(all.stream(&names))).await;
         let answers = answers.unwrap_or_else(|failure| vec![Err(failure); names.len()]);
         for (name, answer) in names.into_iter().zip(answers) {
             let reply = answer.unwrap_or_else(|failure| {
@@ -116,9 +118,14 @@ impl Caller {
             return Duration::from_millis(self.chance.pick(&[1, 5, 30, 300]));
         }
         match call.operation {
-            Operation::Send { .. } if number <= 3 => MESSAGE_ATTEMPT_MAX,
+            Operation::Send { .. } if number <= 3 => self.message_time_max(),
             _ => CHANGE_ATTEMPT_MAX,
         }
+    }
+
+    fn message_time_max(&self) -> Duration {
+        let has_fault = self.shared.has_fault.load(Ordering::SeqCst);
+        if has_fault { MESSAGE_ATTEMPT_MAX } else { CHANGE_ATTEMPT_MAX }
     }
 }
 

@@ -10,7 +10,8 @@ use tungstenite::Message;
 
 use super::session::Session;
 use super::socket::{Frame, Socket};
-use super::{Connected, Shared, attempt};
+use super::{Connected, Shared, attempt, bursts};
+use crate::PATIENCE;
 use crate::chance::Chance;
 use crate::hub_client::connect_path;
 use crate::management::now_ms;
@@ -184,13 +185,11 @@ impl Client {
         let mut pinged_at = None;
         let mut turn = heard_at + self.chance.around(shared.plan.pause * 5);
         loop {
-            for frame in std::mem::take(&mut session.outbox) {
-                socket.send(Message::text(frame.to_string())).await;
-            }
+            flush(session, &mut socket).await;
             let frame = tokio::select! {
                 frame = socket.next() => Some(frame),
                 () = sleep_until(turn) => None,
-                () = shared.leave.cancelled() => return leave(session, socket).await,
+                () = shared.leave.cancelled() => return self.leave(session, socket).await,
             };
             if let Some(frame) = frame {
                 heard_at = Instant::now();
@@ -204,14 +203,24 @@ impl Client {
             }
             if heard_at.elapsed() > PING_AFTER && pinged_at.is_none() {
                 pinged_at = Some(Instant::now());
-                socket.send(Message::Ping(Vec::new().into())).await;
+                socket.send([Message::Ping(Vec::new().into())]).await;
             }
             let is_silent = pinged_at.is_some_and(|at| at.elapsed() > silence_max);
             match self.choose(is_silent) {
-                Some(Churn) => return leave(session, socket).await,
+                Some(Churn) => return self.leave(session, socket).await,
                 Some(Reconnects) if session.resume_path.is_some() => {
                     session.record(Seen::Dropped);
                     return Next::Resume;
+                }
+                Some(MainPath) if session.is_waiting() => (),
+                Some(MainPath) => {
+                    for order in bursts::draw(&mut self.chance, &shared.plan, session.connection) {
+                        session.order(&order);
+                    }
+                    if shared.plan.has(Churn) && self.chance.below(6) == 0 {
+                        flush(session, &mut socket).await;
+                        return self.leave(session, socket).await;
+                    }
                 }
                 Some(SlowReaders) => {
                     session.record(Seen::Paused);
@@ -237,6 +246,7 @@ impl Client {
             0..3 => Churn,
             3..12 => Reconnects,
             12..17 => SlowReaders,
+            _ if self.shared.plan.has(MainPath) => MainPath,
             17..40 if self.kind != ClientKind::EventStream => Requests,
             40..80 if self.kind.uses_hub() => ClientJoins,
             80..96 if self.kind.uses_hub() => ClientSends,
@@ -261,19 +271,53 @@ impl Client {
             _ => (),
         }
     }
+
+    /// On the main path, most clients exit without waiting for the node's Close frame.
+    async fn leave(&mut self, session: &Session, mut socket: Socket) -> Next {
+        session.record(Seen::Left);
+        let is_main = self.shared.plan.has(MainPath);
+        let is_abrupt = is_main && self.chance.below(4) > 0;
+        if !is_abrupt || self.chance.coin() {
+            socket.send([Message::Close(None)]).await;
+        }
+        if is_main {
+            confirm(session, &socket).await;
+        }
+        if !is_abrupt {
+            let _ = timeout(CLOSE_MAX, socket.close()).await;
+        }
+        Next::Over
+    }
 }
 
-async fn leave(session: &Session, socket: Socket) -> Next {
-    session.record(Seen::Left);
-    let _ = timeout(CLOSE_MAX, socket.close()).await;
-    Next::Over
+async fn flush(session: &mut Session, socket: &mut Socket) {
+    let frames = std::mem::take(&mut session.outbox);
+    if frames.is_empty() {
+        return;
+    }
+    socket.send(Vec::from_iter(frames.iter().map(|frame| Message::text(frame.to_string())))).await;
+    if session.login.kind != ClientKind::Reliable {
+        session.record(Seen::Flushed);
+    }
 }
 
-async fn end(session: &Session, socket: Socket, code: Option<u16>, reason: String) -> Next {
+/// An exit resets the socket, which would destroy the bytes that are still at the client.
+async fn confirm(session: &Session, socket: &Socket) {
+    if timeout(PATIENCE / 2, socket.confirmed()).await.is_err() {
+        session.record(Seen::Unconfirmed);
+    }
+}
+
+async fn end(session: &Session, mut socket: Socket, code: Option<u16>, reason: String) -> Next {
     let is_final = matches!(code, Some(1000 | 1002..=1009 | 3000..)) && code != Some(4410);
     let next = if is_final || session.resume_path.is_none() { Next::Over } else { Next::Resume };
     session.record(if next == Next::Over { Seen::Ended(code, reason) } else { Seen::Lost(code) });
     if code.is_some() {
+        if session.is_waiting() && session.login.kind == ClientKind::Plain {
+            // This writes the answer to the node's Close frame.
+            socket.send([]).await;
+            confirm(session, &socket).await;
+        }
         let _ = timeout(CLOSE_MAX, socket.close()).await;
     }
     next

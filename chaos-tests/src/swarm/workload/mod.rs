@@ -7,8 +7,10 @@
 mod api;
 mod application;
 mod backend;
+mod bursts;
 mod caller;
 mod client;
+mod handler;
 mod releaser;
 mod session;
 mod socket;
@@ -22,7 +24,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use axum::Router;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use posthorn_proto::v1::GetConnectionRequest;
@@ -34,10 +35,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
 use self::application::Application;
-pub use self::backend::UNWELCOME;
+use self::backend::Backend;
 use self::caller::Caller;
-pub use self::caller::MESSAGE_ATTEMPT_MAX;
 use self::client::Client;
+pub use self::handler::UNWELCOME;
 use self::releaser::Releaser;
 use super::check::{Violation, check};
 use super::config;
@@ -49,7 +50,6 @@ use super::plan::{Feature, PLAIN_GROUPS, Plan, VALUES_GROUP};
 use crate::cells::TOKEN;
 use crate::chance::Chance;
 use crate::load::Listeners;
-use crate::server::{Serving, serve_router};
 use crate::{PATIENCE, authorized};
 
 /// The code with which backends close connections.
@@ -62,7 +62,7 @@ const POLL: Duration = Duration::from_millis(100);
 /// Dropping it cuts all sockets.
 pub struct Workload {
     shared: Arc<Shared>,
-    backend: Serving,
+    backend: Backend,
     applications: JoinSet<()>,
     others: JoinSet<()>,
 }
@@ -76,7 +76,9 @@ struct Shared {
     /// The IDs that `$connect` has reported.
     ids: Mutex<BTreeMap<Time, String>>,
     backend_fails: AtomicBool,
-    /// Backends wait until the clients have recovered.
+    /// A fault has begun since the last recovery.
+    has_fault: AtomicBool,
+    /// Backends end no connection until the clients have recovered. Their other calls go on.
     is_calm: AtomicBool,
     /// Clients and backends begin nothing new.
     rest: CancellationToken,
@@ -105,13 +107,13 @@ impl Workload {
             clients: (0..plan.clients).map(|_| Mutex::default()).collect(),
             ids: Mutex::default(),
             backend_fails: AtomicBool::new(false),
+            has_fault: AtomicBool::new(false),
             is_calm: AtomicBool::new(false),
             rest: CancellationToken::new(),
             leave: CancellationToken::new(),
             plan,
         });
-        let router = Router::new().fallback(backend::answer).with_state(shared.clone());
-        let backend = Serving::start_at((ip, 0).into(), |at| serve_router(at, router)).await;
+        let backend = Backend::start(shared.clone(), ip).await;
         Workload { shared, backend, applications: JoinSet::new(), others: JoinSet::new() }
     }
 
@@ -158,6 +160,7 @@ impl Workload {
 
     /// Call this before the fault begins.
     pub fn begin_fault(&self, name: &str, effect: Effect) -> Time {
+        self.shared.has_fault.fetch_or(effect != Effect::Harmless, Ordering::SeqCst);
         self.history().record(Event::Fault { name: name.to_owned(), effect })
     }
 
@@ -167,6 +170,14 @@ impl Workload {
 
     pub fn set_backend_fails(&self, fails: bool) {
         self.shared.backend_fails.store(fails, Ordering::SeqCst);
+    }
+
+    pub async fn stop_backend(&mut self) {
+        self.backend.stop().await;
+    }
+
+    pub fn resume_backend(&mut self) {
+        self.backend.resume();
     }
 
     /// Waits until each client gets a post, and has its second copy. Call it once the nodes are
@@ -189,6 +200,7 @@ impl Workload {
             self.shared.is_calm.store(false, Ordering::SeqCst);
         }
         self.cross_links().await;
+        self.shared.has_fault.store(false, Ordering::SeqCst);
         self.history().record(Event::Recovered);
     }
 

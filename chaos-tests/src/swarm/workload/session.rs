@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
+use super::bursts::Order;
 use super::{Shared, text};
 use crate::hub_client::return_path;
-use crate::swarm::config::NAME;
+use crate::swarm::config::{NAME, ONE_WAY_ROUTES};
 use crate::swarm::history::{
     Call, Event, Failure, Login, Notice, Operation, Outcome, Reply, Seen, Target, Time,
 };
@@ -29,6 +30,8 @@ pub(super) struct Session {
     /// The latest call whose message has arrived.
     pub(super) newest_message: Time,
     pending: BTreeSet<Time>,
+    /// The pending calls that get an answer only if they fail.
+    one_way: BTreeSet<Time>,
     sequence: u64,
     failovers: u64,
     has_extensions: bool,
@@ -48,6 +51,7 @@ impl Session {
             resume_path: None,
             newest_message: 0,
             pending: BTreeSet::new(),
+            one_way: BTreeSet::new(),
             sequence: 0,
             failovers: 0,
             has_extensions: false,
@@ -61,6 +65,21 @@ impl Session {
 
     pub(super) fn may_call(&self) -> bool {
         self.resuming.is_none() && self.pending.len() < PENDING_MAX
+    }
+
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    pub(super) fn order(&mut self, order: &Order) {
+        let own = Target::Connection(self.connection);
+        let call = self.begin(Operation::Request(order.action.clone()), own, order.feature());
+        if ONE_WAY_ROUTES.contains(&&*order.action) {
+            self.one_way.insert(call);
+        }
+        let mut frame = json!(order);
+        frame["requestId"] = call.into();
+        self.outbox.push(frame);
     }
 
     pub(super) fn request(&mut self, action: &str) {
@@ -277,6 +296,10 @@ impl Session {
     }
 
     fn finish(&mut self, call: Time, outcome: Outcome) {
+        // No error of an earlier message can follow this answer.
+        for earlier in Vec::from_iter(self.one_way.extract_if(..call, |_| true)) {
+            self.finish(earlier, Outcome::Unknown);
+        }
         if self.pending.remove(&call) {
             let reply = Reply { outcome, node: self.node, ..Reply::default() };
             self.shared.history.record(Event::Done(call, reply));

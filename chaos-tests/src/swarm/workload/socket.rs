@@ -8,12 +8,13 @@ use hyper::body::{Bytes, Incoming};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
+use tokio::time::sleep;
 use tokio_tungstenite::connect_async_with_config;
 use tungstenite::client::IntoClientRequest as _;
 use tungstenite::protocol::WebSocketConfig;
 use tungstenite::{Error, Message};
 
-use super::text;
+use super::{POLL, text};
 use crate::hub_client::{RELIABLE, UNRELIABLE};
 use crate::swarm::history::{ClientKind, Failure, TRANSPORT};
 
@@ -57,9 +58,25 @@ impl Socket {
     }
 
     /// A failure shows at the next read.
-    pub(super) async fn send(&mut self, message: Message) {
-        if let Socket::Web(socket) = self {
-            let _ = socket.send(message).await;
+    pub(super) async fn send(&mut self, messages: impl IntoIterator<Item = Message>) {
+        let Socket::Web(socket) = self else { return };
+        for message in messages {
+            let _ = socket.feed(message).await;
+        }
+        let _ = socket.flush().await;
+    }
+
+    /// Waits until the node's kernel has acknowledged all bytes, or has reset the socket.
+    pub(super) async fn confirmed(&self) {
+        let Socket::Web(socket) = self else { return };
+        let stream = socket.get_ref().get_ref();
+        while let (Ok(local), Ok(peer)) = (stream.local_addr(), stream.peer_addr()) {
+            sleep(POLL).await;
+            let table = tokio::fs::read_to_string("/proc/thread-self/net/tcp").await;
+            let Ok(table) = table else { continue };
+            if table.lines().any(|line| shows_empty_queue(line, local, peer)) {
+                return;
+            }
         }
     }
 
@@ -86,6 +103,14 @@ impl Socket {
             while let Some(Ok(_)) = socket.next().await {}
         }
     }
+}
+
+/// Whether a line of the kernel's table describes this socket, without unacknowledged bytes.
+fn shows_empty_queue(line: &str, local: SocketAddr, peer: SocketAddr) -> bool {
+    let has_port = |field: &str, of: SocketAddr| field.ends_with(&format!(":{:04X}", of.port()));
+    let fields = Vec::from_iter(line.split_ascii_whitespace().take(5));
+    matches!(fields[..], [_, from, to, _, queues]
+        if has_port(from, local) && has_port(to, peer) && queues.starts_with("00000000:"))
 }
 
 async fn open_events(edge: SocketAddr, path: &str) -> Result<Socket, Failure> {

@@ -1,5 +1,7 @@
 //! Each checker rejects a short history, and an excuse holds only within its limits.
 
+mod main_path;
+
 use super::{CHECKERS, check};
 use crate::swarm::history::*;
 use crate::swarm::plan::Feature::{Copies, Histories};
@@ -30,8 +32,13 @@ impl Story {
     }
 
     fn connect(&mut self, id: &str) {
+        self.connect_as(ClientKind::Reliable, id);
+        self.add(Event::Located { connection: self.client, owner: 0, standby: Some(1) });
+    }
+
+    fn connect_as(&mut self, kind: ClientKind, id: &str) {
         self.client = self.add(Event::Dial(Login {
-            kind: ClientKind::Reliable,
+            kind,
             node: 0,
             user: "ann".into(),
             token: None,
@@ -41,7 +48,6 @@ impl Story {
         }));
         self.invoke(id, "$connect", self.client);
         self.see(Seen::Opened(id.into()));
-        self.add(Event::Located { connection: self.client, owner: 0, standby: Some(1) });
     }
 
     fn invoke(&mut self, id: &str, route: &str, origin: Time) {
@@ -165,6 +171,10 @@ const WRONG: &[(&str, fn(&mut Story))] = &[
     }),
     ("lifecycle", |story| _ = story.add(Event::Finished)),
     ("requests", |story| _ = story.call(Operation::Request("ask".into()), "ann")),
+    ("replies", |story| {
+        *story = Story::plain(&[]);
+        story.drain_too_early();
+    }),
     ("ends", |story| story.see(Seen::Lost(None))),
     ("finality", |story| {
         story.call(Operation::Close, "ann");
