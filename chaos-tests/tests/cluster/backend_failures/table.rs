@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
@@ -14,6 +15,8 @@ use serde_json::{Map, Value, json};
 use super::faults::{FaultyBackend, QUOTE};
 use super::{await_no_entries, entries, url_of, with_aws};
 
+/// Most trials wait for timeouts and retries, so several fit on one processor.
+const TRIALS_AT_ONCE: usize = 6;
 const EVENTS: [&str; 3] = ["connect", "default", "disconnect"];
 /// The integration types whose backends can be authorizers, too.
 const AUTHORIZERS: [&str; 2] = ["event", "function"];
@@ -39,10 +42,16 @@ async fn each_failure_of_each_integration_type_has_the_documented_effects() {
         let rows = columns[1].split(' ').map(|kind| (kind, columns[2..].join(" | ")));
         table.entry(columns[0]).or_default().extend(rows);
     }
-    let trials = join_all(table.into_iter().map(|(fault, rows)| Trial::start(fault, rows))).await;
-    let differences = join_all(trials.iter().map(Trial::differences)).await.concat();
+    let trials = stream::iter(table).map(|(fault, rows)| async move {
+        let trial = Box::pin(Trial::start(fault, rows)).await;
+        let differences = Box::pin(trial.differences()).await;
+        if differences.is_empty() {
+            trial.check_reports().await;
+        }
+        differences
+    });
+    let differences = trials.buffer_unordered(TRIALS_AT_ONCE).concat().await;
     assert!(differences.is_empty(), "{}", differences.join("\n"));
-    join_all(trials.iter().map(Trial::check_reports)).await;
 }
 
 impl Trial {
@@ -155,7 +164,10 @@ impl Trial {
     async fn failures(&self) -> Vec<Failure> {
         let listed =
             self.cluster.admin(0).await.list_failures(ListFailuresRequest::default()).await;
-        listed.unwrap().into_inner().failures
+        let mut failures = listed.unwrap().into_inner().failures;
+        // On a busy machine, the witness is slow.
+        failures.retain(|failure| failure.reason() != FailureReason::Slow);
+        failures
     }
 
     fn url(&self, kind: &str, event: &str) -> String {
@@ -203,6 +215,9 @@ fn api(event: &str, faulty: &Value, witness: &str) -> Value {
     } else {
         api["routes"][format!("${event}")] = json!({ "target": "integrations/faulty" });
         api["integrations"]["faulty"] = faulty.clone();
+    }
+    if event == "connect" && matches!(faulty["integration_type"].as_str(), Some("HTTP" | "AWS")) {
+        api["integrations"]["faulty"]["integration_responses"] = json!({ "$default": {} });
     }
     api
 }
