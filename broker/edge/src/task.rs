@@ -38,21 +38,13 @@ pub(super) struct Task<T> {
     close_frame: Option<Arc<CloseFrame>>,
     /// The client violated the protocol or a limit: no more frames are read.
     is_faulty: bool,
-    output: OutputState,
+    has_output_ended: bool,
     /// Messages read since something was written.
     read_together: u8,
     /// A message was sent or received since the task last waited.
     was_active: bool,
     /// The task has paused its input, and has not read the socket empty since.
     is_behind_input: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OutputState {
-    Open,
-    /// The last queued bytes are being written.
-    Ending,
-    Ended,
 }
 
 /// What the task has just handled.
@@ -81,7 +73,7 @@ impl<T: Transport> Task<T> {
             timer: None,
             close_frame: None,
             is_faulty: false,
-            output: OutputState::Open,
+            has_output_ended: false,
             read_together: 0,
             was_active: false,
             is_behind_input: false,
@@ -168,10 +160,8 @@ impl<T: Transport> Task<T> {
             return Poll::Ready(Event::Message);
         }
         let mut has_written = false;
-        if self.output != OutputState::Open {
-            if self.output == OutputState::Ending && self.socket.poll_shutdown(cx).is_ready() {
-                self.output = OutputState::Ended;
-            }
+        if self.has_output_ended {
+            // `let_go` writes the rest, if it can.
         } else if self.socket.is_flushed() {
             if let Some(result) = self.read_buffered() {
                 return Poll::Ready(self.on_read(*now, result));
@@ -186,7 +176,7 @@ impl<T: Transport> Task<T> {
             self.socket.on_blocked(self.guard.handle.budget());
         }
         // Taken even while the client does not read, because the node may now read its socket again, or close it.
-        let is_flushed = self.socket.is_flushed() && self.output == OutputState::Open;
+        let is_flushed = self.socket.is_flushed() && !self.has_output_ended;
         let bytes_max = if is_flushed { BATCH_BYTES_MAX } else { 0 };
         let handle = &self.guard.handle;
         handle.attachment.waker.set_busy(false);
@@ -326,7 +316,7 @@ impl<T: Transport> Task<T> {
 
     /// Ends the input. A client that has violated the protocol or a limit first gets a Close frame.
     fn end(&mut self, now: Instant, cause: CloseCause) {
-        if cause.is_fault_of_frames() && self.output == OutputState::Open {
+        if cause.is_fault_of_frames() && !self.has_output_ended {
             self.is_faulty = true;
             self.guard.machine.close(now, cause);
         } else {
@@ -388,11 +378,12 @@ impl<T: Transport> Task<T> {
     }
 
     fn end_output(&mut self) {
-        if self.output != OutputState::Open {
+        if self.has_output_ended {
             return;
         }
         let now = Instant::now();
-        self.output = OutputState::Ending;
+        self.has_output_ended = true;
+        self.socket.end_output();
         self.close_frame = None;
         if self.guard.machine.may_return() {
             self.guard.suspend();

@@ -11,7 +11,7 @@ use posthorn_session::messages::budget::Budget;
 use posthorn_types::connection::frames::Incoming;
 use posthorn_types::connection::outbox::Position;
 use posthorn_types::connection::{CloseCause, CloseFrame};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::transport::tcp::OverTcp;
@@ -127,9 +127,9 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Transport for
         Poll::Ready(Ok(()))
     }
 
-    fn poll_shutdown(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let _ = ready!(self.poll_flush(cx));
-        Pin::new(&mut self.stream).poll_shutdown(cx).map(drop)
+    fn end_output(&mut self) {
+        self.is_closed = true;
+        self.is_flushed = true;
     }
 
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
@@ -166,6 +166,7 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Transport for
     }
 
     async fn finish(&mut self) {
-        poll_fn(|cx| self.poll_shutdown(cx)).await;
+        let _ = poll_fn(|cx| self.poll_flush(cx)).await;
+        let _ = self.stream.shutdown().await;
     }
 }

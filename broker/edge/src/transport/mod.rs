@@ -40,8 +40,8 @@ pub(super) trait Transport: Send + 'static {
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseCause>>;
 
-    /// Sends what is still queued, if it can, and closes the sending side. Input can still be read.
-    fn poll_shutdown(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+    /// Nothing more is queued, not even a Pong. Input can still be read.
+    fn end_output(&mut self);
 
     /// The kernel takes no more. The rest counts in the budget until it is written.
     fn on_blocked(&mut self, budget: &Arc<Budget>);

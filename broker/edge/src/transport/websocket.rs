@@ -198,10 +198,8 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Transport for
         Poll::Ready(Ok(()))
     }
 
-    fn poll_shutdown(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn end_output(&mut self) {
         self.has_sent_close = true;
-        let _ = ready!(self.poll_flush(cx));
-        Pin::new(&mut self.stream).poll_shutdown(cx).map(drop)
     }
 
     /// Queues the reply to a Ping or a Close frame.
@@ -256,7 +254,8 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Transport for
 
     /// If the socket were closed with unread bytes, the kernel would reset the connection and discard the Close frame.
     async fn finish(&mut self) {
-        poll_fn(|cx| self.poll_shutdown(cx)).await;
+        let _ = poll_fn(|cx| self.poll_flush(cx)).await;
+        let _ = poll_fn(|cx| Pin::new(&mut self.stream).poll_shutdown(cx)).await;
         poll_fn(|cx| self.poll_drain(cx)).await;
     }
 }

@@ -37,14 +37,21 @@ impl Dropped {
 
     /// Waits until the call for a message may begin, or never will.
     pub(super) async fn pass(&self, gate: &dyn Gate) -> Result<(), DropCause> {
-        let stopped = self.stopped.notified();
         if self.is_stopped.load(Ordering::SeqCst) {
             return Err(DropCause::Stopping);
         }
         tokio::select! {
             biased;
             is_owner = gate.wait() => is_owner.then_some(()).ok_or(DropCause::NotOwner),
-            () = stopped => Err(DropCause::Stopping),
+            () = self.stopped() => Err(DropCause::Stopping),
+        }
+    }
+
+    /// Returns once no call may begin any more.
+    pub(super) async fn stopped(&self) {
+        let stopped = self.stopped.notified();
+        if !self.is_stopped.load(Ordering::SeqCst) {
+            stopped.await;
         }
     }
 

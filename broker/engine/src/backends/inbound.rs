@@ -169,7 +169,12 @@ struct MessageCall {
 impl MessageCall {
     async fn run(mut self) {
         if let Some(place) = &mut self.place {
-            place.begin().await;
+            tokio::select! {
+                biased;
+                () = place.begin() => (),
+                // The running call may outlast the node, so this message is reported before.
+                () = self.inbound.dropped.stopped() => (),
+            }
         }
         // Boxed to save memory while the message waits for the earlier ones.
         let span = std::mem::take(&mut self.span);

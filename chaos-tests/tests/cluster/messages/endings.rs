@@ -115,9 +115,8 @@ async fn a_drain_reports_the_messages_that_miss_its_deadline() {
     let first = backend.call().await;
     begin_drain(&cluster).await;
     expect_close(&mut socket, 1012).await;
-    cluster.await_log(0, "no further calls").await;
-    first.answer("");
     cluster.await_metric(0, DROPPED, (BURST - 1) as f64).await;
+    first.answer("");
     assert!(cluster.failures(0).await.contains(&(FailureReason::Dropped, "say".into())));
     drop(socket);
     expect_disconnect(&mut backend, 1012).await;
@@ -188,6 +187,23 @@ async fn await_gone(cluster: &Cluster, id: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_clients_close_is_answered_once_all_its_messages_are_in_flight() {
+    let mut backend = Backend::start().await;
+    let cluster = backend.cluster("", "").await;
+    let mut socket = send_burst(&cluster).await;
+    socket.write_all(&raw::close(1000, b"")).await.unwrap();
+    let first = backend.call().await;
+    await_gone(&cluster, &id_in(&first.event)).await;
+    first.answer("");
+    let closed = async {
+        assert_eq!(raw::closed(&mut socket).await, Some((1000, String::new())));
+        cluster.metric(0, "posthorn_messages_received_total").await
+    };
+    let (received, ()) = tokio::join!(closed, answer_in_order(&mut backend, 1..BURST));
+    assert_eq!(received, Some(BURST as f64));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_messages_before_an_invalid_frame_reach_the_backend() {
     let mut backend = Backend::start().await;
     let cluster = backend.cluster(DISCONNECT, "").await;
@@ -199,7 +215,7 @@ async fn the_messages_before_an_invalid_frame_reach_the_backend() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backends_close_drops_and_counts_the_messages_that_wait() {
+async fn a_backends_close_drops_the_waiting_messages_unless_the_client_has_left() {
     for has_left in [false, true] {
         let mut backend = Backend::start().await;
         let cluster = backend.cluster(DISCONNECT, "").await;
@@ -214,12 +230,15 @@ async fn a_backends_close_drops_and_counts_the_messages_that_wait() {
         let api = Management::new(cluster.node(0).at("api"));
         let closed = api.delete(&format!("/dev/@connections/{id}")).await;
         assert_eq!(closed.status, if has_left { 410 } else { 204 });
-        expect_close(&mut socket, 1000).await;
+        if !has_left {
+            expect_close(&mut socket, 1000).await;
+        }
         drop(socket);
         first.answer("");
-        answer_in_order(&mut backend, 1..16).await;
+        let handled = if has_left { BURST } else { 16 };
+        answer_in_order(&mut backend, 1..handled).await;
         expect_disconnect(&mut backend, 1000).await;
-        cluster.await_metric(0, DROPPED, (BURST - 16) as f64).await;
+        cluster.await_metric(0, DROPPED, (BURST - handled) as f64).await;
     }
 }
 

@@ -173,7 +173,12 @@ impl<H: Host> Commands<H> {
     ) {
         if handle.is_over() {
             if let Change::Close(frame) = change {
-                let cause = CloseCause::ByBackend(Arc::new(frame.clone()));
+                // Like the end of a token, a ban also stops the messages that wait.
+                let cause = if handle.is_banned() {
+                    CloseCause::Expired
+                } else {
+                    CloseCause::ByBackend(Arc::new(frame.clone()))
+                };
                 handle.with(|session, out| session.stop_input(cause, out));
             }
             return gone(handle, responder);

@@ -24,7 +24,8 @@ pub enum Action {
     /// Write no more messages than those accepted before, then send a Close frame. Unless the client may return, accept no
     /// others.
     SendClose(Arc<CloseFrame>),
-    /// Write no more messages, and close the sending side of the socket. The input goes on.
+    /// Accept and write no more messages. The reply to the client's Close frame waits for `Drop`,
+    /// so that it shows the client that all its messages are in flight.
     EndOutput,
     /// Close the socket, and keep the connection until the client returns.
     Suspend,

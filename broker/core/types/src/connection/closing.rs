@@ -6,10 +6,15 @@ use std::time::Instant;
 use crate::connection::open::earlier;
 use crate::connection::{CloseCause, Limits};
 
+/// Messages wait for this many times `finishing_max`. Otherwise a backend that hangs would keep the
+/// connections of departed clients for days.
+const WAITING_FACTOR: u32 = 20;
+
 #[derive(Debug)]
 pub(super) struct Closing {
     pub(super) cause: CloseCause,
     input: Input,
+    since: Instant,
     /// When to stop waiting for the end of the input.
     deadline: Instant,
 }
@@ -18,9 +23,7 @@ pub(super) struct Closing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Input {
     /// The client may have sent it before it saw our Close frame. It could also go on forever.
-    Crossing {
-        until: Instant,
-    },
+    Crossing,
     /// The socket is broken, so the input is limited to what has arrived.
     Remaining,
     Discarded,
@@ -31,8 +34,7 @@ enum Input {
 impl Closing {
     /// `limits.closing_max` begins now.
     pub(super) fn new(now: Instant, cause: CloseCause, limits: &Limits) -> Closing {
-        let input = Input::Crossing { until: now + limits.finishing_max };
-        Closing { cause, input, deadline: now + limits.closing_max }
+        Closing { cause, input: Input::Crossing, since: now, deadline: now + limits.closing_max }
     }
 
     pub(super) fn on_output_failed(&mut self) {
@@ -60,6 +62,13 @@ impl Closing {
         self.deadline = now + limits.closing_max;
     }
 
+    /// Discards what a client that is still there sends from now on.
+    pub(super) fn discard_new_input(&mut self) {
+        if self.input == Input::Crossing {
+            self.input = Input::Discarded;
+        }
+    }
+
     pub(super) fn discard_input(&mut self) {
         if self.accepts_messages() {
             self.input = Input::Discarded;
@@ -67,23 +76,22 @@ impl Closing {
     }
 
     pub(super) fn accepts_messages(&self) -> bool {
-        matches!(self.input, Input::Crossing { .. } | Input::Remaining)
+        matches!(self.input, Input::Crossing | Input::Remaining)
     }
 
     pub(super) fn has_input_ended(&self) -> bool {
         self.input == Input::Ended
     }
 
-    /// Whether the client's time for further messages is over.
-    pub(super) fn is_input_late(&self, now: Instant) -> bool {
-        matches!(self.input, Input::Crossing { until } if until <= now)
+    /// When the client's time for further messages is over.
+    pub(super) fn input_ends_at(&self, limits: &Limits) -> Option<Instant> {
+        (self.input == Input::Crossing).then(|| self.since + limits.finishing_max)
     }
 
-    pub(super) fn next_timeout(&self, is_read: bool) -> Option<Instant> {
-        let deadline = is_read.then_some(self.deadline);
-        match self.input {
-            Input::Crossing { until } => earlier(deadline, Some(until)),
-            Input::Remaining | Input::Discarded | Input::Ended => deadline,
-        }
+    /// While messages wait, this is their limit. Otherwise it is the client's.
+    pub(super) fn next_timeout(&self, limits: &Limits, has_backlog: bool) -> Option<Instant> {
+        let waiting_ends_at = self.since + limits.finishing_max * WAITING_FACTOR;
+        let due = if has_backlog { waiting_ends_at } else { self.deadline };
+        earlier(Some(due), self.input_ends_at(limits))
     }
 }

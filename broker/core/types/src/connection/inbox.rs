@@ -23,7 +23,9 @@ const WAITING_BYTES: usize = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
-    in_flight: Volume,
+    /// The messages in flight. A `Volume` would make each connection larger.
+    messages: u32,
+    payload_bytes: u32,
     /// Never empty. Boxed, because an idle connection has none.
     waiting: Option<Box<Undispatched>>,
 }
@@ -39,7 +41,7 @@ impl Inbox {
     /// Returns the message if it is in flight now. Otherwise it waits.
     pub(super) fn push(&mut self, message: Message, max: Volume) -> Option<Message> {
         if self.has_room(max) {
-            self.in_flight.add(Volume::of(&message));
+            self.on_dispatched(&message);
             return Some(message);
         }
         // The buffer of a decompressed message can be much larger than its payload.
@@ -62,12 +64,14 @@ impl Inbox {
         let message = waiting.messages.pop_front()?;
         waiting.bytes -= message.payload.len() + WAITING_BYTES;
         self.waiting.take_if(|waiting| waiting.messages.is_empty());
-        self.in_flight.add(Volume::of(&message));
+        self.on_dispatched(&message);
         Some(message)
     }
 
-    pub(super) fn on_handled(&mut self, messages: Volume) {
-        self.in_flight.remove(messages);
+    pub(super) fn on_handled(&mut self, handled: Volume) {
+        let bytes = u32::try_from(handled.bytes).unwrap_or(u32::MAX);
+        self.messages = self.messages.saturating_sub(handled.messages);
+        self.payload_bytes = self.payload_bytes.saturating_sub(bytes);
     }
 
     pub(super) fn take_waiting(&mut self) -> Option<Box<Undispatched>> {
@@ -90,15 +94,21 @@ impl Inbox {
     }
 
     pub(super) fn has_in_flight(&self) -> bool {
-        self.in_flight.messages > 0
+        self.messages > 0
+    }
+
+    fn on_dispatched(&mut self, message: &Message) {
+        let bytes = u32::try_from(message.payload.len()).unwrap_or(u32::MAX);
+        self.messages += 1;
+        self.payload_bytes = self.payload_bytes.saturating_add(bytes);
     }
 
     fn is_below(&self, max: Volume) -> bool {
-        self.in_flight.messages < max.messages && self.in_flight.bytes < max.bytes
+        self.messages < max.messages && (self.payload_bytes as usize) < max.bytes
     }
 
     fn in_flight_bytes(&self) -> usize {
-        self.in_flight.bytes + self.in_flight.messages as usize * IN_FLIGHT_BYTES
+        self.payload_bytes as usize + self.messages as usize * IN_FLIGHT_BYTES
     }
 }
 

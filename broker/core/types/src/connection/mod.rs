@@ -51,6 +51,7 @@ mod open;
 pub mod outbox;
 pub mod recent;
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -69,7 +70,8 @@ pub struct Connection {
     state: State,
     inbox: Inbox,
     limits: Arc<Limits>,
-    lifetime_max: Option<Duration>,
+    /// A `Duration` would make each connection larger.
+    lifetime_ms_max: Option<NonZeroU64>,
     /// When the client's credentials expire, if the connection must end with them.
     expires_at: Option<Instant>,
     /// Whether the client may return with another socket. If not, the connection ends with its socket.
@@ -122,7 +124,7 @@ impl Connection {
             state: State::Registering,
             inbox: Inbox::default(),
             limits,
-            lifetime_max,
+            lifetime_ms_max: lifetime_max.and_then(|max| NonZeroU64::new(max.as_millis() as u64)),
             expires_at: None,
             is_recoverable: false,
             actions: smallvec![Action::Register],
@@ -235,7 +237,9 @@ impl Connection {
                 return None;
             }
         }
-        self.inbox.push(message, self.limits.in_flight_max)
+        let in_flight = self.inbox.push(message, self.limits.in_flight_max);
+        self.hurry_move(now);
+        in_flight
     }
 
     /// A message that has waited, and must be dispatched before the next action.
@@ -293,6 +297,7 @@ impl Connection {
     pub fn close(&mut self, now: Instant, cause: CloseCause) {
         let stops_input = cause.stops_input();
         let may_return = self.may_return();
+        self.excuse_backpressure(now);
         match &mut self.state {
             State::Open(open) if cause.is_planned() => {
                 open.plan_close(cause, now + self.limits.finishing_max);
@@ -308,6 +313,10 @@ impl Connection {
             // Otherwise the client could return to a connection that was closed for good.
             State::Closing(closing) if may_return && !cause.is_recoverable() => {
                 closing.cause = cause;
+            }
+            // The backend was told that the connection is gone, and may only be cleaning up.
+            State::Closing(closing) if matches!(cause, CloseCause::ByBackend(_)) => {
+                return closing.discard_new_input();
             }
             State::Abandoned { .. } | State::Closing(_) | State::Closed => (),
         }
@@ -362,6 +371,7 @@ impl Connection {
         }
         self.excuse_backpressure(now);
         let has_room = self.has_room();
+        let has_backlog = self.has_backlog();
         match &mut self.state {
             State::Open(open) => match open.overdue(&self.limits, has_room, now) {
                 Some(cause @ CloseCause::Unresponsive) => self.on_input_ended(now, cause),
@@ -372,7 +382,12 @@ impl Connection {
                     self.actions.push(Action::Ping);
                 }
             },
-            State::Closing(closing) if closing.is_input_late(now) => closing.discard_input(),
+            State::Closing(closing)
+                if closing.input_ends_at(&self.limits).is_some_and(|at| at <= now) =>
+            {
+                closing.discard_input()
+            }
+            State::Closing(_) if has_backlog => self.stop_input(now),
             State::Closing(_) => self.on_input_ended(now, CloseCause::Lost),
             State::Suspended { .. } => self.end_absence(),
             State::Registering | State::Connecting | State::Abandoned { .. } | State::Closed => (),
@@ -397,7 +412,7 @@ impl Connection {
     pub fn poll_timeout(&self) -> Option<Instant> {
         let due = match &self.state {
             State::Open(open) => open.next_timeout(&self.limits, self.has_room()),
-            State::Closing(closing) => closing.next_timeout(self.wants_input()),
+            State::Closing(closing) => closing.next_timeout(&self.limits, self.has_backlog()),
             State::Suspended { until, .. } => Some(*until),
             State::Registering | State::Connecting | State::Abandoned { .. } | State::Closed => {
                 return None;
@@ -450,7 +465,8 @@ impl Connection {
     }
 
     fn opened(&self, now: Instant) -> State {
-        State::Open(Open::new(now, self.lifetime_max.map(|max| now + max)))
+        let ends_at = self.lifetime_ms_max.map(|max| now + Duration::from_millis(max.get()));
+        State::Open(Open::new(now, ends_at))
     }
 
     /// When the credentials expire, unless the client can do nothing with them any more.
@@ -476,10 +492,25 @@ impl Connection {
     fn send_close(&mut self, now: Instant, cause: CloseCause) {
         let close_frame = Action::SendClose(cause.frame());
         self.enter(State::Closing(Closing::new(now, cause, &self.limits)), [close_frame]);
+        self.hurry_move(now);
+    }
+
+    /// A drained connection moves after its last call, and its client cannot resume before that.
+    /// So no message may wait. The client repeats its unanswered requests.
+    fn hurry_move(&mut self, now: Instant) {
+        if self.inbox.has_waiting()
+            && self.is_recoverable
+            && matches!(self.close_cause(), Some(CloseCause::Drained(_)))
+        {
+            self.stop_input(now);
+        }
+    }
+
+    fn has_backlog(&self) -> bool {
+        self.inbox.has_waiting() || !self.wants_input()
     }
 
     fn stop_input(&mut self, now: Instant) {
-        self.excuse_backpressure(now);
         if let State::Closing(closing) = &mut self.state {
             closing.discard_input();
             self.actions.extend(self.inbox.take_waiting().map(Action::Discard));

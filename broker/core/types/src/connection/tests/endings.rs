@@ -82,13 +82,16 @@ fn a_client_that_never_pauses_cannot_hold_a_close() {
 }
 
 #[test]
-fn a_failed_write_ends_only_the_output_however_slow_the_backend_is() {
+fn a_failed_write_ends_only_the_output() {
     let start = Instant::now();
     let mut connection = busy(start, 6);
     connection.on_output_failed(start);
     assert_eq!(drain(&mut connection), [Action::EndOutput]);
-    assert_eq!((connection.wants_input(), connection.poll_timeout()), (false, None));
-    let now = start + LIFETIME;
+    assert_eq!(
+        (connection.wants_input(), connection.poll_timeout()),
+        (false, Some(start + 20 * FINISHING))
+    );
+    let now = start + 10 * FINISHING;
     assert_eq!(handle_waiting(now, &mut connection), 4);
     connection.handle_timeout(now);
     assert!(connection.on_message(now, message(ONE)).is_some());
@@ -98,7 +101,57 @@ fn a_failed_write_ends_only_the_output_however_slow_the_backend_is() {
 }
 
 #[test]
-fn a_backends_close_stops_the_input_at_any_moment_of_another_end() {
+fn a_backend_that_hangs_does_not_keep_a_departed_client_forever() {
+    let start = Instant::now();
+    let mut connection = busy(start, 5);
+    connection.on_input_ended(start, CloseCause::Lost);
+    connection.handle_timeout(start + 20 * FINISHING);
+    let actions = drain(&mut connection);
+    assert_eq!((discarded(&actions), actions.last()), (3, Some(&Action::Drop)));
+}
+
+#[test]
+fn the_socket_is_read_for_as_long_as_messages_wait() {
+    let start = Instant::now();
+    let mut connection = busy(start, 3);
+    connection.close(start, CloseCause::TooSlow);
+    connection.handle_timeout(start + CLOSING);
+    assert!(connection.wants_input());
+}
+
+#[test]
+fn waiting_messages_do_not_delay_the_move_of_a_drained_connection() {
+    let start = Instant::now();
+    for (before, crossing) in [(5, 0), (2, 3)] {
+        let mut connection = busy(start, before);
+        connection.allow_recovery();
+        connection.close(start, drained());
+        let now = start + FINISHING;
+        connection.handle_timeout(now);
+        (0..crossing).for_each(|_| assert_eq!(connection.on_message(now, message(ONE)), None));
+        connection.on_input_ended(now, CloseCause::Lost);
+        let actions = drain(&mut connection);
+        assert_eq!((discarded(&actions), actions.last()), (3, Some(&Action::Suspend)));
+    }
+}
+
+#[test]
+fn a_backends_close_of_a_closing_connection_stops_only_new_input() {
+    let now = Instant::now();
+    for has_left in [false, true] {
+        let mut connection = busy(now, 5);
+        connection.close(now, CloseCause::TooSlow);
+        if has_left {
+            connection.on_output_failed(now);
+        }
+        connection.close(now, CloseCause::ByBackend(close_frame(4000)));
+        assert_eq!(handle_waiting(now, &mut connection), 3);
+        assert_eq!(connection.on_message(now, message(ONE)).is_some(), has_left);
+    }
+}
+
+#[test]
+fn the_loss_of_access_stops_the_input_at_any_moment_of_another_end() {
     let now = Instant::now();
     let ends: [fn(&mut Connection, Instant); 5] = [
         |_, _| (),
@@ -110,7 +163,7 @@ fn a_backends_close_stops_the_input_at_any_moment_of_another_end() {
     for end in ends {
         let mut connection = busy(now, 5);
         end(&mut connection, now);
-        connection.close(now, CloseCause::ByBackend(close_frame(4000)));
+        connection.close(now, CloseCause::Expired);
         assert_eq!(handle_waiting(now, &mut connection), 0);
         assert_eq!(connection.on_message(now, message(ONE)), None);
         assert_eq!(discarded(&drain(&mut connection)), 4);
@@ -158,7 +211,7 @@ proptest! {
             match step {
                 0 => connection.on_input_ended(now, CloseCause::ByClient(None)),
                 1 => connection.on_output_failed(now),
-                2 | 3 => connection.close(now, drained()),
+                2 | 3 => connection.close(now, CloseCause::Lifetime),
                 4 => connection.close(now, CloseCause::MessageTooBig),
                 5 => {
                     may_discard = true;
