@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
-use crate::history::{Event, Kind, Outcome, Record};
+use crate::history::{EVERYONE, Event, Kind, Outcome, Record};
 use crate::oracle::scenario::{Connection, Scenario};
 
 /// How many posts, and how many publishes, may fail for each node that is shut down. The senders
@@ -46,7 +46,7 @@ pub struct Verdict(pub(super) Vec<(&'static str, Tally)>);
 #[derive(Default)]
 pub(super) struct Tally {
     pub(super) judged: usize,
-    pub(super) excused: usize,
+    pub(super) excused: Vec<String>,
     pub(super) faults: Vec<String>,
 }
 
@@ -59,6 +59,12 @@ struct Checker<'a> {
 
 impl Change {
     pub fn check(&self, records: &[Record]) -> Verdict {
+        // Most of a history is the delivery of publishes, which `super::check` covers.
+        let needed = records.iter().filter(|record| match &record.event {
+            Event::Received { target, .. } => target != EVERYONE,
+            event => !matches!(event, Event::PublishBegin { .. }),
+        });
+        let records = &needed.cloned().collect::<Vec<_>>();
         let scenario = &Scenario::of(records);
         let clients = records.iter().filter_map(|record| match &record.event {
             Event::Opened { client, connection } => {
@@ -89,9 +95,13 @@ impl Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, Tally { judged, excused, faults }) in &self.0 {
-            writeln!(f, "{name}: {judged} judged, {excused} excused, {} wrong", faults.len())?;
+            let wrong = faults.len();
+            writeln!(f, "{name}: {judged} judged, {} excused, {wrong} wrong", excused.len())?;
+            if let Some(example) = excused.first() {
+                writeln!(f, "  excused: {example}")?;
+            }
             for fault in faults.iter().take(EXAMPLES_MAX) {
-                writeln!(f, "  {fault}")?;
+                writeln!(f, "  wrong: {fault}")?;
             }
         }
         Ok(())
@@ -101,7 +111,7 @@ impl fmt::Display for Verdict {
 impl Tally {
     fn on_failure(&mut self, is_excused: bool, what: String) {
         if is_excused {
-            self.excused += 1;
+            self.excused.push(what);
         } else {
             self.faults.push(what);
         }
@@ -131,7 +141,7 @@ impl Checker<'_> {
             let is_allowed = if self.is_sudden() {
                 record.at - *outage_began_at.get_or_insert(record.at) <= OUTAGE_MICROS_MAX
             } else {
-                tally.excused < errors_max
+                tally.excused.len() < errors_max
             };
             let has_recovered = last_success.is_some_and(|success| success.at > record.at);
             tally.on_failure(is_allowed && has_recovered, format!("{record:?}"));

@@ -54,7 +54,7 @@ async fn serve(reports: Router) {
 /// because `kubectl` shortens the body of an error.
 fn conclude(verdict: &Verdict, faults: &[String], failed_calls: &str) -> String {
     if verdict.has_passed() && faults.is_empty() {
-        return format!("{verdict}passed\n");
+        return format!("{verdict}{failed_calls}passed\n");
     }
     format!("{verdict}{failed_calls}{}\nfailed\n", faults.join("\n"))
 }

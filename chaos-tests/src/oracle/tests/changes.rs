@@ -11,7 +11,9 @@ fn a_verdict_counts_the_cases_that_were_judged_and_excused() {
     assert!(verdict.has_passed());
     assert_eq!(
         verdict.to_string(),
-        "posts: 4 judged, 1 excused, 0 wrong\n\
+        "posts: 4 judged, 1 excused, 0 wrong\n  \
+         excused: Record { at: 1000006, \
+         event: PostEnd { sender: 0, sequence: 1000006, outcome: Silence } }\n\
          publishes: 0 judged, 0 excused, 0 wrong\n\
          handshakes: 1 judged, 0 excused, 0 wrong\n\
          accepted posts: 2 judged, 0 excused, 0 wrong\n\
