@@ -28,6 +28,10 @@ const (
 	attemptTimeout = 2 * time.Second
 	retryPauseMax  = 500 * time.Millisecond
 	retryingMax    = 30 * time.Second
+	// Without a fixed window, grpc-go measures the bandwidth with a Ping for nearly each call.
+	windowBytes = 1 << 20
+	// Goroutines that keep their stacks between calls. Further calls get new ones.
+	workers = 512
 )
 
 type backend struct {
@@ -40,17 +44,20 @@ type backend struct {
 func newBackend(records *ledger, target string, authority *x509.CertPool, token string) *backend {
 	channel := must(grpc.NewClient(target,
 		grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{RootCAs: authority})),
+		grpc.WithStaticConnWindowSize(windowBytes),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithDefaultServiceConfig(`{"loadBalancingConfig":[{"round_robin":{}}]}`)))
 	return &backend{ledger: records, nodes: pb.NewConnectionServiceClient(channel), token: token}
 }
 
 func (b *backend) serve(address string, certificate tls.Certificate, authority *x509.CertPool) {
-	server := grpc.NewServer(grpc.Creds(credentials.NewTLS(&tls.Config{
+	security := grpc.Creds(credentials.NewTLS(&tls.Config{
 		Certificates: []tls.Certificate{certificate},
 		ClientAuth:   tls.RequireAndVerifyClientCert,
 		ClientCAs:    authority,
-	})))
+	}))
+	server := grpc.NewServer(security,
+		grpc.StaticConnWindowSize(windowBytes), grpc.NumStreamWorkers(workers))
 	pb.RegisterIntegrationServiceServer(server, b)
 	log.Fatal(server.Serve(must(net.Listen("tcp", address))))
 }

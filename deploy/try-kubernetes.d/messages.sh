@@ -36,6 +36,7 @@ YAML
 }
 secrets_volume() { echo '{ name: secrets, projected: { sources: [{ secret: { name: tls } }, { secret: { name: tokens } }] } }'; }
 
+# The settings of Go's runtime save CPU time, for hosts that share a small machine.
 start_chatter() {
   run_observer "$(
     tr -d '\n' <<YAML
@@ -44,6 +45,7 @@ start_chatter() {
   containers: [{ name: chatter, image: "$OBSERVER", imagePullPolicy: IfNotPresent,
     command: [/chatter, "-clients=$CHATTERS", "-edge=wss://posthorn:80/chat/prod", "-api=dns:///posthorn-api-nodes:8081",
       "-listen=:8000", "-control=:8001", "-secrets=/secrets"],
+    env: [{ name: GOMAXPROCS, value: "1" }, { name: GOGC, value: "400" }],
     resources: { requests: { cpu: 700m } }, volumeMounts: [{ name: secrets, mountPath: /secrets }],
     readinessProbe: { tcpSocket: { port: 8001 }, periodSeconds: 1 },
     securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } } }] }
