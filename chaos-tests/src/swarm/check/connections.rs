@@ -162,6 +162,12 @@ pub(super) fn may_be_late(facts: &Facts<'_>, sent: Time, arrived: Time) -> bool 
     })
 }
 
+/// A lifetime is shortened at random by up to 10 %.
+pub(super) fn may_be_expired(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
+    let shortest = SHORT_LIFETIME_S * SECOND * 9 / 10;
+    facts.plan.has(Feature::ShortLifetime) && connection.name + shortest <= at
+}
+
 fn may_lose_socket(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
     facts.causes.may_disturb(&Reach::of_connection(facts, connection, at, at), at, at)
         || may_overflow(facts, connection, at)
@@ -194,10 +200,7 @@ fn may_end(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool 
                 || is_close_interrupted(facts, connection)
         }
         Some(1012) => may_fail(facts, connection, alive),
-        Some(1001) => {
-            let shortest = SHORT_LIFETIME_S * SECOND * 9 / 10;
-            facts.plan.has(Feature::ShortLifetime) && connection.name + shortest <= at
-        }
+        Some(1001) => may_be_expired(facts, connection, at),
         None => {
             // The time for the close can pass while the node is frozen, or waits for a history.
             let may_wait = facts.plan.has(Feature::Histories)

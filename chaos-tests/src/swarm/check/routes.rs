@@ -1,7 +1,7 @@
 //! The promises for a client's messages to routes, and for their replies.
 
 use super::Findings;
-use super::connections::may_be_late;
+use super::connections::{may_be_expired, may_be_late};
 use super::errors::was_away;
 use super::facts::{CallFacts, Connection, Facts};
 use super::reach::Reach;
@@ -11,6 +11,8 @@ use crate::swarm::plan::Feature;
 
 /// An undisturbed node makes the next call within this time.
 const TURN_MAX: Time = 2 * SECOND;
+/// A close that the node chooses waits this long for the client's calls.
+const FINISHING_MAX: Time = 30 * SECOND;
 
 /// A client's messages reach their routes once, in order, and one at a time. Each missing one has a
 /// cause, and no answer is invented.
@@ -55,6 +57,7 @@ pub(super) fn replies(facts: &Facts<'_>, findings: &mut Findings) {
             let lacks_post = failures.any(|(_, failure)| failure.status == "CONNECTION_GONE");
             let has_cause = || {
                 call.name > received
+|| is_overdue(facts, connection, connection.ended)
                     || may_outlast_call(facts, connection, call, connection.ended)
                     || facts.plan.has(Feature::SmallQueues)
                     // Release 0.7.0 closes at once.
@@ -178,6 +181,15 @@ fn may_lose_queue(facts: &Facts<'_>, connection: &Connection<'_>, from: Time, un
         return facts.causes.may_disturb(&reach, from, until);
     }
     facts.causes.may_cut(connection.login.node, connection.name, from, until)
+}
+
+/// Whether a drain or the end of the lifetime may have stopped waiting for a busy connection.
+fn is_overdue(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
+    let planned = at.saturating_sub(FINISHING_MAX);
+    let restart = Effect::Restart(connection.login.node);
+    let mut faults = facts.causes.around(at, at);
+    faults.any(|fault| fault.effect == Some(restart) && fault.began.max(connection.name) < planned)
+        || may_be_expired(facts, connection, planned)
 }
 
 /// The node had all messages from before this time when it wrote its Close frame. The proof is a

@@ -38,7 +38,9 @@ impl Story {
     }
 
     fn drain(&mut self, code: Option<u16>) {
-        self.fault(Effect::Restart(0));
+        if !self.records.iter().any(|record| matches!(record.event, Event::Fault { .. })) {
+            self.fault(Effect::Restart(0));
+        }
         self.see(Seen::Ended(code, String::new()));
     }
 
@@ -113,6 +115,21 @@ fn a_message_that_may_have_crossed_the_close_frame_needs_no_reply() {
     story.drain(Some(1012));
     story.handle(message);
     story.assert_excused("replies", true);
+}
+
+#[test]
+fn a_drain_stops_waiting_for_replies_after_its_deadline() {
+    for messages in [2, 20] {
+        let mut story = Story::plain(&[]);
+        story.fault(Effect::Restart(0));
+        for _ in 0..messages {
+            let message = story.ask();
+            story.handle(message);
+            story.add(Event::Done(message, Reply::default()));
+        }
+        story.drain_too_early();
+        story.assert_excused("replies", messages == 20);
+    }
 }
 
 #[test]
