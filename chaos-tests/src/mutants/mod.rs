@@ -3,6 +3,7 @@
 //! `cargo bugs` plants each bug in a copy of the source tree. The named
 //! test must then fail.
 
+mod main_path;
 mod simulated;
 mod targeted;
 
@@ -32,10 +33,12 @@ pub enum Test {
     File(&'static str, &'static str),
     /// A row of the `chaos` binary.
     Row(&'static str),
+    /// Random seeds of the swarm's main path, and the checker that must object.
+    Swarm(&'static str),
 }
 
 pub static ALL: LazyLock<Vec<Mutant>> =
-    LazyLock::new(|| [targeted::BUGS, simulated::BUGS].concat());
+    LazyLock::new(|| [targeted::BUGS, simulated::BUGS, main_path::BUGS].concat());
 
 impl Mutant {
     /// Returns the file with the bug in it, or an error if the bug cannot be planted.

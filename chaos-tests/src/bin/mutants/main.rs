@@ -25,7 +25,7 @@ use tree::Tree;
 type Job = (Check, &'static Mutant);
 
 enum Verdict {
-    /// With the seed that shows the bug, if the test is the simulation.
+    /// With the seed that shows the bug, if the test is the simulation or the swarm.
     Caught(Option<u64>),
     Survived,
 }
@@ -62,7 +62,7 @@ fn is_for_the_core(mutant: &Mutant) -> bool {
     match mutant.caught_by {
         Test::Simulation => true,
         Test::Unit(_) => mutant.file.starts_with(programs::CORE),
-        Test::File(..) | Test::Row(_) => false,
+        Test::File(..) | Test::Row(_) | Test::Swarm(_) => false,
     }
 }
 

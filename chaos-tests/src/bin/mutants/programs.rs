@@ -17,6 +17,9 @@ const TIME_MAX_S: &str = "900";
 const TIMED_OUT: i32 = 124;
 /// The simulation runs only when a processor is free, so its limit is in processor time. It then gets `SIGXCPU`.
 const SIMULATION_CPU_MAX_S: u32 = 3600;
+/// Each seed has one restart and one crash.
+const SWARM_OPTIONS: [&str; 4] =
+    ["--with=main-path", "--without=last-release", "--rounds=2", "--failures-max=1"];
 pub const CORE: &str = "broker/core";
 
 /// A test, and the program that must be built with the bug.
@@ -30,7 +33,7 @@ pub struct Check {
 pub struct Attempt {
     /// The optimization level of the core.
     pub level: u8,
-    /// Only for the simulation, which ends at the first seed that fails.
+    /// Only for the simulation and the swarm, which end at the first seed that fails.
     pub seeds: &'static str,
 }
 
@@ -65,6 +68,7 @@ impl Check {
             Test::Simulation => {
                 &[Attempt { level: 0, seeds: "0..10" }, Attempt { level: 1, seeds: "0..300" }]
             }
+            Test::Swarm(_) => &[Attempt { level: 0, seeds: "0..8" }],
             Test::Unit(_) | Test::File(..) | Test::Row(_) => &[Attempt { level: 0, seeds: "" }],
         }
     }
@@ -109,9 +113,11 @@ impl Originals {
             Test::Simulation => vec!["--test=simulation".to_owned()],
             Test::Unit(_) => vec!["--lib".to_owned()],
             Test::File(name, _) => vec![format!("--test={name}"), "--test=tidy".to_owned()],
-            Test::Row(_) => ["--test=cluster", "--test=tidy", "--features=posthorn-chaos/programs"]
-                .map(str::to_owned)
-                .to_vec(),
+            Test::Row(_) | Test::Swarm(_) => {
+                ["--test=cluster", "--test=tidy", "--features=posthorn-chaos/programs"]
+                    .map(str::to_owned)
+                    .to_vec()
+            }
         });
         let mut command = root.cargo();
         command.args(["test", "--no-run"]).args(targets.collect::<BTreeSet<_>>());
@@ -134,7 +140,7 @@ impl Originals {
                 Program::UnitTests(folder.ok_or("the bug is in no crate")?)
             }
             Test::File(name, _) if is_of_core(name) => Program::CoreTest(name),
-            Test::File(..) | Test::Row(_) => Program::Broker,
+            Test::File(..) | Test::Row(_) | Test::Swarm(_) => Program::Broker,
         };
         Ok(Check { test: mutant.caught_by, program })
     }
@@ -155,6 +161,9 @@ impl Originals {
             }
             (Test::Unit(filter) | Test::File(_, filter), _) => command.arg(built).arg(filter),
             (Test::Row(name), _) => command.arg(self.executables.get(("chaos", false))?).arg(name),
+            (Test::Swarm(_), _) => {
+                command.arg(self.executables.get(("swarm", false))?).arg(seeds).args(SWARM_OPTIONS)
+            }
         };
         // Without `CARGO`, `chaos` does not build the broker.
         command.env("POSTHORN_UNDER_TEST", built).env_remove("CARGO").env("RUST_BACKTRACE", "0");
@@ -168,6 +177,9 @@ impl Originals {
         }
         if output.status.signal() == Some(Signal::SIGXCPU as i32) {
             return Err(format!("the test took over {SIMULATION_CPU_MAX_S} s of processor time"));
+        }
+        if let Test::Swarm(checker) = check.test {
+            return failure_of_swarm(checker, &String::from_utf8_lossy(&output.stdout));
         }
         let errors = String::from_utf8_lossy(&output.stderr);
         let seed_in = |line: &str| line.split_once("replay: cargo sim ")?.1.parse().ok();
@@ -198,4 +210,13 @@ impl Executables {
         let path = self.0.get(&(name.to_owned(), is_test)).map(PathBuf::as_path);
         path.ok_or_else(|| format!("cargo has not built `{name}`"))
     }
+}
+
+fn failure_of_swarm(checker: &str, output: &str) -> Result<Outcome, String> {
+    if !output.contains(&format!("\n* {checker}: ")) {
+        return Err(format!("the swarm has failed, but not in the checker `{checker}`"));
+    }
+    let seed_in =
+        |line: &str| line.strip_prefix("failed seeds: [")?.strip_suffix(']')?.parse().ok();
+    Ok(Outcome::Failed { seed: output.lines().find_map(seed_in) })
 }

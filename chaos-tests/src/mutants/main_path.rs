@@ -1,0 +1,40 @@
+//! Bugs on the main path, which random seeds of the swarm test must find.
+
+use super::{Mutant, Test};
+
+pub(super) const BUGS: &[Mutant] = &[
+    Mutant {
+        name: "drop-the-queue-of-a-leaving-client",
+        file: "broker/edge/src/task.rs",
+        old: "self.end(now, CloseCause::ByClient(frame.map(Arc::new)));",
+        new: "self.guard.machine.on_ended(now, CloseCause::ByClient(frame.map(Arc::new)));",
+        caught_by: Test::Swarm("requests"),
+    },
+    Mutant {
+        name: "try-an-inherited-disconnect-once",
+        file: "broker/engine/src/backends/disconnects.rs",
+        old: "AfterDisconnect::Repeat => Attempt::Unanswered,",
+        new: "AfterDisconnect::Repeat if pending.own.is_none() => Attempt::Settled,\n\
+              AfterDisconnect::Repeat => Attempt::Unanswered,",
+        caught_by: Test::Swarm("lifecycle"),
+    },
+    Mutant {
+        name: "never-answer-a-stream-of-posts",
+        file: "broker/api/src/services/connections.rs",
+        old: "tokio::spawn(probed(posts.run(request.into_inner())));",
+        new: "tokio::spawn(probed(posts.run(request.into_inner())));\n\
+              std::future::pending::<()>().await;",
+        caught_by: Test::Swarm("errors"),
+    },
+    Mutant {
+        name: "cut-sockets-in-a-drain",
+        file: "broker/edge/src/task.rs",
+        old: "Action::SendClose(frame) => {",
+        new: "Action::SendClose(_) \
+              if matches!(self.guard.machine.close_cause(), Some(CloseCause::Drained(_))) => {\n\
+              self.guard.machine.on_ended(Instant::now(), CloseCause::Lost);\n\
+              }\n\
+              Action::SendClose(frame) => {",
+        caught_by: Test::Swarm("ends"),
+    },
+];
