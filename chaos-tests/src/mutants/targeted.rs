@@ -166,8 +166,8 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "drop-the-queue-before-the-close-frame",
         file: "broker/core/session/src/closing.rs",
-        old: "self.queues.is_shut = true;",
-        new: "self.queues.is_shut = true;\nself.queues.outbox.close().for_each(drop);",
+        old: "self.catch_up(cause, &mut None);",
+        new: "self.catch_up(cause, &mut None);\nself.queues.outbox.close().for_each(drop);",
         caught_by: Test::File("cluster", "drain_under_load::a_drain_writes_a_full_queue"),
     },
     Mutant {
