@@ -78,7 +78,12 @@ impl Release {
         self.protocol >= V0_6.protocol
     }
 
-    /// Whether it stores deployments, and has version 2 of the link between cells.
+    /// Whether it has version 2 of the link between cells.
+    pub fn replicates_histories(self) -> bool {
+        self.protocol >= V0_7.protocol
+    }
+
+    /// Whether it stores deployments.
     pub fn has_deployments(self) -> bool {
         self.protocol >= V0_7.protocol
     }

@@ -158,14 +158,16 @@ pub async fn assert_opens_whole(release: Release, archive: &Path) {
         assert!(!cluster.node(node).log().contains("sync marker"), "{archive:?}");
     }
     if let Some((cell, neighbour)) = cell.zip(neighbour) {
-        Box::pin(cell.assert_is_kept(&cluster, neighbour)).await;
+        Box::pin(cell.assert_is_kept(release, &cluster, neighbour)).await;
     }
     if let Some(deployments) = deployments {
         Box::pin(deployments.assert_are_kept(&cluster)).await;
     }
     if let Some(remembered) = remembered {
         remembered.assert_is_over(&cluster).await;
-        remembered.assert_values_and_copies_work(&mut cluster).await;
+        // The check of the cell has published to these.
+        let other_histories = if release.replicates_histories() { 2 } else { 0 };
+        remembered.assert_values_and_copies_work(&mut cluster, other_histories).await;
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! The stored cluster is cell 1. It has published while cell 0 was unreachable, so its directory has marks that make it reset
 //! the histories there. Cell 0 runs only when the data is opened.
+//!
+//! With version 2 of the link, the marks are only for a cell that turns out to have version 1.
+//! Cell 0 has today's binary, so its readers get the reset just before the next message instead.
 
 use posthorn_proto::v1::PublishRequest;
 use posthorn_proto::v1::audience::Members;
@@ -16,6 +19,7 @@ use crate::cells::{LINK_TOKEN, principal};
 use crate::client::Client;
 use crate::cluster::{Cluster, ClusterBuilder};
 use crate::hub_client::{HubClient, RELIABLE, connect_path};
+use crate::releases::Release;
 use crate::{authorized, eventually, post};
 
 /// The hub whose mark is among the first entries.
@@ -50,21 +54,29 @@ impl StoredCell {
     /// Adds a round of bans, and a mark for this hub.
     pub(super) async fn add_entries(&mut self, cluster: &Cluster, hub: &str) {
         self.bans.add_round(cluster, 0, TOKEN, cluster.node(1).at("edge")).await;
-        let publish = PublishRequest {
-            audience: Some(audience_in(hub, hub, Some(Members::Group(GROUP.to_owned())))),
-            payload: Some(Payload::Text("missed".to_owned())),
-            ..PublishRequest::default()
-        };
+        let publish = request(hub, "missed");
         let response = eventually("a publish without the other cell", || async {
             cluster.groups(0).await.publish(authorized(TOKEN, publish.clone())).await.ok()
         });
         assert_eq!(response.await.into_inner().reached.unwrap().absent_cells, Some(1));
     }
 
-    pub(super) async fn assert_is_kept(&self, cluster: &Cluster, mut neighbour: Neighbour) {
+    pub(super) async fn assert_is_kept(
+        &self,
+        release: Release,
+        cluster: &Cluster,
+        mut neighbour: Neighbour,
+    ) {
         self.bans.assert_hold(cluster, TOKEN).await;
-        for reader in &mut neighbour.readers {
-            while reader.next("message").await["notice"] != "reset" {}
+        for (hub, reader) in [IN_SNAPSHOT, IN_LOG].into_iter().zip(&mut neighbour.readers) {
+            if release.replicates_histories() {
+                let publish = authorized(TOKEN, request(hub, "next"));
+                cluster.groups(0).await.publish(publish).await.unwrap();
+                assert_eq!(reader.next("message").await["notice"], "reset");
+                assert_eq!(reader.data().await, "next");
+            } else {
+                while reader.next("message").await["notice"] != "reset" {}
+            }
         }
         let end = authorized(TOKEN, post(&neighbour.bystander.id, "end"));
         neighbour.cluster.grpc(0).await.post_to_connection(end).await.unwrap();
@@ -86,6 +98,14 @@ impl Neighbour {
             readers.push(HubClient::new(opened.unwrap().0).await);
         }
         Neighbour { bystander: readers.pop().unwrap(), readers, cluster }
+    }
+}
+
+fn request(hub: &str, text: &str) -> PublishRequest {
+    PublishRequest {
+        audience: Some(audience_in(hub, hub, Some(Members::Group(GROUP.to_owned())))),
+        payload: Some(Payload::Text(text.to_owned())),
+        ..PublishRequest::default()
     }
 }
 

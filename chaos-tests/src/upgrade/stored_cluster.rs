@@ -65,7 +65,11 @@ impl Remembered {
     }
 
     /// A reader with the old position begins again. Its connection and the new values then survive the failure of its node.
-    pub(super) async fn assert_values_and_copies_work(&self, cluster: &mut Cluster) {
+    pub(super) async fn assert_values_and_copies_work(
+        &self,
+        cluster: &mut Cluster,
+        other_histories: u32,
+    ) {
         let leader = cluster.leader().await;
         let api = cluster.node(leader).at("api");
         let owner = (leader + 1) % cluster.len();
@@ -77,7 +81,7 @@ impl Remembered {
         let value = next_value(&mut reader).await;
         assert_eq!([&value["key"], &value["data"]], ["parked", "new"]);
         await_copies(cluster, 1).await;
-        await_second_history(cluster).await;
+        await_history_copies(cluster, other_histories + 1).await;
 
         cluster.take(owner).kill().await;
         reader.client = reader.attempt(cluster, leader).await;
@@ -127,11 +131,11 @@ async fn next_value(reader: &mut HubClient) -> Value {
     }
 }
 
-/// Waits until the cluster's only history has two copies. Its metrics lag, so a 0 alone would say nothing.
-async fn await_second_history(cluster: &Cluster) {
-    eventually("two nodes to have the history", || async {
+/// Waits until each history has two copies. The metrics lag, so a 0 alone would say nothing.
+async fn await_history_copies(cluster: &Cluster, histories: u32) {
+    eventually("two nodes to have each history", || async {
         let counts = join_all([0, 1, 2].map(|node| cluster.metric(node, "posthorn_histories")));
-        (counts.await.into_iter().flatten().sum::<f64>() == 2.0).then_some(())
+        (counts.await.into_iter().flatten().sum::<f64>() >= f64::from(2 * histories)).then_some(())
     })
     .await;
     for node in cluster.running() {
