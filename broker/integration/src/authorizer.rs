@@ -80,7 +80,7 @@ impl Authorizer {
                         .map_err(|error| AuthorizerError::Failed(error.to_string()))?;
                     let span = caller.trace.begin_http(&mut request, false);
                     let answered = self.clients.http.call(request, caller).await;
-                    end_http(span, &answered);
+                    end_http(span, answered.as_ref().map(|answer| answer.status));
                     let answer = answered.map_err(|error| failed(&error))?;
                     match answer.status {
                         200 => Ok(answer.body),

@@ -63,7 +63,7 @@ impl AwsClient {
         let mut request = signed.map_err(|error| refused(&error))?;
         let span = caller.trace.begin_http(&mut request, true);
         let answered = self.http.call(request, caller).await;
-        end_http(span, &answered);
+        end_http(span, answered.as_ref().map(|answer| answer.status));
         answered
     }
 

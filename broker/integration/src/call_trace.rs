@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::Request;
 use hyper::header::HeaderValue;
+use hyper::{Request, Uri};
 use posthorn_api_gateway::event::context;
 use posthorn_api_gateway::event::handshake::Handshake;
 use posthorn_api_gateway::event::proxy::{AuthorizerEvent, Event};
@@ -11,7 +11,6 @@ use posthorn_runtime::telemetry::{SpanKind, TRACEPARENT, TRACESTATE, TraceSpan};
 use posthorn_types::trace::TraceContext;
 
 use crate::CallError;
-use crate::http_client::{HttpAnswer, plain};
 
 /// The header that AWS's services and the runtimes of Lambda functions read.
 const X_RAY: &str = "x-amzn-trace-id";
@@ -102,17 +101,22 @@ impl<'e> From<&AuthorizerEvent<'e>> for CallTrace<'e> {
 }
 
 /// Describes the outcome of an HTTP request. The errors of the client quote neither payloads nor queries.
-pub(super) fn end_http(mut span: TraceSpan, answered: &Result<HttpAnswer, CallError>) {
+pub(super) fn end_http(mut span: TraceSpan, answered: Result<u16, &CallError>) {
     let Some(span) = span.recording() else { return };
     match answered {
-        Ok(HttpAnswer { status, .. }) => {
-            span.set("http.response.status_code", i64::from(*status));
+        Ok(status) => {
+            span.set("http.response.status_code", i64::from(status));
             span.succeed();
-            if *status >= 400 {
+            if status >= 400 {
                 span.set("error.type", status.to_string());
                 span.fail(format!("status {status}"));
             }
         }
         Err(error) => span.fail(error.to_string()),
     }
+}
+
+/// Omits the query, which may contain secrets.
+fn plain(uri: &Uri) -> String {
+    uri.to_string().split('?').next().unwrap_or_default().to_owned()
 }

@@ -192,7 +192,7 @@ impl HttpTarget<'_> {
         let mut request = request.body(Full::new(body)).map_err(not_mapped)?;
         let span = caller.trace.begin_http(&mut request, false);
         let answered = self.client.call(request, caller).await;
-        end_http(span, &answered);
+        end_http(span, answered.as_ref().map(|answer| answer.status));
         answered
     }
 }

@@ -220,11 +220,6 @@ pub(super) fn origin(uri: &Uri) -> String {
     format!("{}://{authority}", uri.scheme_str().unwrap_or_default())
 }
 
-/// For traces. It omits the query, which may contain secrets.
-pub(super) fn plain(uri: &Uri) -> String {
-    uri.to_string().split('?').next().unwrap_or_default().to_owned()
-}
-
 /// The innermost error. The HTTP client's own messages contain few details.
 pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;

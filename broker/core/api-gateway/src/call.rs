@@ -7,6 +7,8 @@
 //! * [`Reach::NotCalled`] is certain. An error alone never proves it, because an earlier attempt
 //!   may have arrived.
 //! * `$disconnect` follows each `$connect` that the backend may have accepted.
+//!
+//! Checked by `disconnect_follows_if_an_earlier_attempt_may_have_been_accepted`.
 
 use std::time::Duration;
 
