@@ -47,7 +47,7 @@ pub(super) struct Task<T> {
     is_behind_input: bool,
 }
 
-/// What the task has just handled.
+/// The event that the task has just handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Event {
     /// A message of the client, which may have been expensive.

@@ -68,7 +68,7 @@ impl Dropped {
             DropCause::NotOwner => "this node no longer owns the connection",
             DropCause::Stopping => "the node is stopping, and cannot wait for the backend",
         };
-        self.metrics.edge.messages_dropped.increment(1);
+        self.metrics.integrations.messages_dropped.increment(1);
         if let Some(stage) = stage {
             stage.on_rejected(info, route, FailureReason::Dropped, error);
         }

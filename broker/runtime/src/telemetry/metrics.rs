@@ -41,7 +41,6 @@ pub struct EdgeMetrics {
     pub closed: ByLabel<Closed, Counter>,
     pub refused: ByLabel<Refused, Counter>,
     pub messages_received: StripedCounter,
-    pub messages_dropped: Counter,
     pub messages_sent: StripedCounter,
     pub outbox_bytes: Gauge,
     pub handshakes: Gauge,
@@ -67,6 +66,7 @@ pub struct IntegrationMetrics {
     pub calls: ByLabel<Called, Counter>,
     pub call_seconds: Histogram,
     pub in_flight: Gauge,
+    pub messages_dropped: Counter,
     pub waiting: Gauge,
 }
 
@@ -309,10 +309,6 @@ impl EdgeMetrics {
                 "posthorn_messages_received_total",
                 "Messages received from clients.",
             ),
-            messages_dropped: registry.counter(
-                "posthorn_messages_dropped_total",
-                "Clients' messages that reached no backend because their connection or node ended.",
-            ),
             messages_sent: registry.striped_counter(
                 "posthorn_messages_sent_total",
                 "Messages written to clients' sockets.",
@@ -407,6 +403,10 @@ impl IntegrationMetrics {
             ),
             call_seconds: registry
                 .seconds("posthorn_integration_call_seconds", "Duration of integration calls."),
+            messages_dropped: registry.counter(
+                "posthorn_messages_dropped_total",
+                "Clients' messages that reached no backend because their connection or node ended.",
+            ),
             in_flight: registry
                 .gauge("posthorn_integration_calls_in_flight", "Integration calls in progress."),
             waiting: registry.gauge(

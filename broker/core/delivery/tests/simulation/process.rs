@@ -15,6 +15,7 @@ use posthorn_cluster::replica_lag::ReplicaLag;
 use posthorn_cluster::run_lifecycle::{self, RunLifecycle, Timing};
 use posthorn_cluster::update_batcher::UpdateBatcher;
 use posthorn_delivery::Sizes;
+use posthorn_delivery::host::Host as _;
 use posthorn_delivery::host::LeaseStatus;
 use posthorn_delivery::{REVIEW_INTERVAL, Settings};
 use posthorn_session::messages::budget::{Budget, BudgetLimits};

@@ -1,4 +1,4 @@
-//! What a connection's state machine asks of its shell, and the result of `$connect`.
+//! The actions of a connection's state machine, and the result of `$connect`.
 
 use std::sync::Arc;
 

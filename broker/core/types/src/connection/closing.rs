@@ -19,7 +19,7 @@ pub(super) struct Closing {
     deadline: Instant,
 }
 
-/// What happens to the client's next message.
+/// The treatment of the client's next message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Input {
     /// The client may have sent it before it saw our Close frame. It could also go on forever.

@@ -182,7 +182,7 @@ impl Connection {
     pub fn on_verdict(&mut self, now: Instant, verdict: Verdict) {
         match (&self.state, verdict) {
             (State::Connecting, Verdict::Accepted) => {
-                self.enter(self.opened(now), [Action::Upgrade])
+                self.enter(self.opened(now), [Action::Upgrade]);
             }
             (State::Connecting, Verdict::Refused { status }) => {
                 self.actions.push(Action::Refuse { status });
@@ -385,7 +385,7 @@ impl Connection {
             State::Closing(closing)
                 if closing.input_ends_at(&self.limits).is_some_and(|at| at <= now) =>
             {
-                closing.discard_input()
+                closing.discard_input();
             }
             State::Closing(_) if has_backlog => self.stop_input(now),
             State::Closing(_) => self.on_input_ended(now, CloseCause::Lost),
