@@ -6,7 +6,9 @@ use super::histories::{is_cut_short, may_lose_history};
 use super::reach::Reach;
 use super::routes::may_outlast_call;
 use crate::swarm::config::SHORT_LIFETIME_S;
-use crate::swarm::history::{Effect, NEVER, Operation, Outcome, SECOND, Seen, Target, Time};
+use crate::swarm::history::{
+    ClientKind, Effect, NEVER, Operation, Outcome, SECOND, Seen, Target, Time,
+};
 use crate::swarm::plan::{Feature, HISTORY_GROUPS};
 use crate::swarm::workload::{BLOCK_S, CLOSE_CODE, UNWELCOME};
 
@@ -201,6 +203,7 @@ fn may_end(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool 
         }
         Some(1012) => may_fail(facts, connection, alive),
         Some(1001) => may_be_expired(facts, connection, at),
+        None if is_complete_stream(connection) && may_fail(facts, connection, alive) => true,
         None => {
             // The time for the close can pass while the node is frozen, or waits for a history.
             let may_wait = facts.plan.has(Feature::Histories)
@@ -210,6 +213,12 @@ fn may_end(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool 
         }
         Some(_) => false,
     }
+}
+
+/// A drain ends server-sent events without a code, so that browsers reconnect. But it cuts nothing.
+fn is_complete_stream(connection: &Connection<'_>) -> bool {
+    connection.login.kind == ClientKind::EventStream
+        && matches!(connection.seen.last(), Some((_, Seen::Ended(_, error))) if error.is_empty())
 }
 
 /// Whether a node has crashed during a close that has never succeeded. It may have ended the

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::facts::{CallFacts, Connection, Facts};
-use crate::swarm::history::{Seen, Time};
+use crate::swarm::history::{Seen, TIMEOUT, Time};
 use crate::swarm::plan::Feature;
 
 pub(super) struct Reach {
@@ -49,7 +49,11 @@ impl Reach {
         for &(at, seen) in connection.seen.iter().take_while(|(at, _)| *at <= until) {
             match seen {
                 Seen::Resumed(node) if at < located => sockets = vec![*node],
+                // A move during the handshake selects a new standby.
+                Seen::Resumed(_) if facts.plan.has(Feature::Balance) => sockets.extend(&peers),
                 Seen::Resumed(node) => sockets.push(*node),
+                // A node that wakes up still relays this handshake, which replaces a newer socket.
+                Seen::Refused(failure) if failure.status == TIMEOUT => sockets.push(failure.node),
                 _ => (),
             }
         }

@@ -134,7 +134,11 @@ async fn next_event(body: &mut Incoming, unread: &mut String) -> Frame {
         if let Some(end) = unread.find("\n\n") {
             break end + 2;
         }
-        let Some(Ok(chunk)) = body.frame().await else { return Frame::End(None, String::new()) };
+        let chunk = match body.frame().await {
+            Some(Ok(chunk)) => chunk,
+            Some(Err(error)) => return Frame::End(None, error.to_string()),
+            None => return Frame::End(None, String::new()),
+        };
         unread.push_str(&String::from_utf8_lossy(&chunk.into_data().unwrap_or_default()));
     };
     let rest = unread.split_off(length);

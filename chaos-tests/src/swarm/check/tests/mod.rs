@@ -258,3 +258,28 @@ fn a_stall_of_the_machine_excuses_an_error_but_no_loss() {
     story.deliver("chat-0", None);
     assert_eq!(story.violated(), ["delivery"]);
 }
+
+#[test]
+fn a_restart_may_end_an_event_stream_but_not_cut_it() {
+    for error in ["", "reset"] {
+        let mut story = Story::new();
+        story.connect_as(ClientKind::EventStream, "stream");
+        story.fault(Effect::Restart(0));
+        story.see(Seen::Ended(None, error.into()));
+        assert_eq!(story.violated().is_empty(), error.is_empty());
+    }
+}
+
+#[test]
+fn a_frozen_node_may_replace_only_the_socket_of_a_client_that_has_tried_it() {
+    for has_tried in [true, false] {
+        let mut story = Story::new();
+        story.add(Event::Followers([1, 2].into()));
+        story.fault(Effect::Silence(2));
+        if has_tried {
+            story.see(Seen::Refused(Failure { node: 2, ..Failure::new(TIMEOUT, "") }));
+        }
+        story.see(Seen::Lost(None));
+        assert_eq!(story.violated().is_empty(), has_tried);
+    }
+}
