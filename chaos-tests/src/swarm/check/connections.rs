@@ -6,9 +6,7 @@ use super::histories::{is_cut_short, may_lose_history};
 use super::reach::Reach;
 use super::routes::may_outlast_call;
 use crate::swarm::config::SHORT_LIFETIME_S;
-use crate::swarm::history::{
-    ClientKind, Effect, NEVER, Operation, Outcome, SECOND, Seen, Target, Time,
-};
+use crate::swarm::history::{ClientKind, Effect, NEVER, Operation, SECOND, Seen, Target, Time};
 use crate::swarm::plan::{Feature, HISTORY_GROUPS};
 use crate::swarm::workload::{BLOCK_S, CLOSE_CODE, UNWELCOME};
 
@@ -221,14 +219,14 @@ fn is_complete_stream(connection: &Connection<'_>) -> bool {
         && matches!(connection.seen.last(), Some((_, Seen::Ended(_, error))) if error.is_empty())
 }
 
-/// Whether a node has crashed during a close that has never succeeded. It may have ended the
-/// second copy, and not yet have told the others of the close code.
+/// Whether a node of the connection has failed during a close, which has not succeeded before the
+/// end. It may have ended the second copy, and not yet have told the others of the close code.
 fn is_close_interrupted(facts: &Facts<'_>, connection: &Connection<'_>) -> bool {
     connection.closes.iter().map(|name| &facts.calls[name]).any(|close| {
-        let mut faults = facts.causes.around(close.name, close.ended);
-        close.reply.outcome == Outcome::Unknown
-            && faults
-                .any(|one| matches!(one.effect, Some(Effect::Crash(_))) && one.began > close.name)
+        let nodes = Reach::of_connection(facts, connection, close.name, close.ended).nodes;
+        let mut failures =
+            nodes.iter().filter_map(|node| facts.causes.failure_of(*node, close.name, close.ended));
+        close.over() > connection.ended && failures.any(|fault| fault.began > close.name)
     })
 }
 
@@ -246,9 +244,13 @@ fn may_fail(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool
     let mut failures = nodes.iter().filter_map(|node| causes.failure_of(*node, alive, at));
     failures.any(|failure| {
         // With `edge.balance`, the copy moves when the client resumes at another node.
-        let moves = |(at, seen): &(Time, &Seen)| {
-            matches!(seen, Seen::Dropped | Seen::Resumed(_))
-                && (*at..at + 2 * SECOND).contains(&failure.began)
+        let moves = |(at, seen): &(Time, &Seen)| match seen {
+            Seen::Dropped | Seen::Resumed(_) => (*at..at + 2 * SECOND).contains(&failure.began),
+            // The handshake was still waiting for the move.
+            Seen::Refused(attempt) => {
+                (at.saturating_sub(attempt.took)..*at).contains(&failure.began)
+            }
+            _ => false,
         };
         !plan.has(Feature::Copies)
             || connection.protected > failure.began
