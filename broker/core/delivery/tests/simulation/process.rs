@@ -473,13 +473,14 @@ impl Process {
     }
 
     fn left(&self) -> Left {
+        let may_call = self.host.lease_status().may_act().is_some();
         let (connections, batcher) = (self.delivery.connections(), &self.state.lock().batcher);
         let in_flight = batcher.in_flight().map_or(0, |update| update.len());
         Left {
             connections,
             unsettled: self.ending.lock().len() + batcher.waiting() + in_flight,
             finishing: 0,
-            may_call: self.host.lease_status().may_act().is_some(),
+            may_call,
             moving: 0,
             room: usize::MAX,
         }
