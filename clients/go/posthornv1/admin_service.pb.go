@@ -269,6 +269,8 @@ const (
 	// There is no link to another cell, the cell is unreachable, or a call to it was not sent or got no response. API and
 	// stage are empty, and `integration_id` names the cell.
 	FailureReason_FAILURE_REASON_CELL_UNREACHABLE FailureReason = 24
+	// A client's message reached no backend, because its connection was closed or its node was stopping.
+	FailureReason_FAILURE_REASON_DROPPED FailureReason = 25
 )
 
 // Enum value maps for FailureReason.
@@ -299,6 +301,7 @@ var (
 		22: "FAILURE_REASON_BANNED",
 		23: "FAILURE_REASON_TOO_MANY_BANS",
 		24: "FAILURE_REASON_CELL_UNREACHABLE",
+		25: "FAILURE_REASON_DROPPED",
 	}
 	FailureReason_value = map[string]int32{
 		"FAILURE_REASON_UNSPECIFIED":        0,
@@ -326,6 +329,7 @@ var (
 		"FAILURE_REASON_BANNED":             22,
 		"FAILURE_REASON_TOO_MANY_BANS":      23,
 		"FAILURE_REASON_CELL_UNREACHABLE":   24,
+		"FAILURE_REASON_DROPPED":            25,
 	}
 )
 
@@ -3827,7 +3831,7 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x15DRAIN_PHASE_ANNOUNCED\x10\x01\x12\x17\n" +
 	"\x13DRAIN_PHASE_CLOSING\x10\x02\x12\x18\n" +
 	"\x14DRAIN_PHASE_SETTLING\x10\x03\x12\x17\n" +
-	"\x13DRAIN_PHASE_LEAVING\x10\x04*\xb8\x06\n" +
+	"\x13DRAIN_PHASE_LEAVING\x10\x04*\xd4\x06\n" +
 	"\rFailureReason\x12\x1e\n" +
 	"\x1aFAILURE_REASON_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bFAILURE_REASON_ERROR_STATUS\x10\x01\x12\x1c\n" +
@@ -3854,7 +3858,8 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	" FAILURE_REASON_CALLER_PERMISSION\x10\x15\x12\x19\n" +
 	"\x15FAILURE_REASON_BANNED\x10\x16\x12 \n" +
 	"\x1cFAILURE_REASON_TOO_MANY_BANS\x10\x17\x12#\n" +
-	"\x1fFAILURE_REASON_CELL_UNREACHABLE\x10\x18*\x96\x01\n" +
+	"\x1fFAILURE_REASON_CELL_UNREACHABLE\x10\x18\x12\x1a\n" +
+	"\x16FAILURE_REASON_DROPPED\x10\x19*\x96\x01\n" +
 	"\vBusiestKind\x12\x1c\n" +
 	"\x18BUSIEST_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18BUSIEST_KIND_CONNECTIONS\x10\x01\x12\x16\n" +
