@@ -238,9 +238,10 @@ impl Process {
                 out.extend(is_full.then_some(Effect::Happened(Happened::Overflowed)));
                 task.machine.close(now, cause);
             }
-            None => task.machine.handle_timeout(now),
+            None => (),
         }
         task.machine.on_all_read(now);
+        task.machine.handle_timeout(now);
     }
 
     fn protect_if_wanted(&self, handle: &Arc<Handle>) {
