@@ -1,4 +1,4 @@
-//! What clients, backends and operators see when a backend fails or is slow.
+//! The effects of a failing or slow backend on clients, backends and operators.
 
 mod faults;
 mod table;
