@@ -99,7 +99,7 @@ impl Drop for Flood {
 impl Stranger {
     fn new(own: Ipv4Addr, targets: Vec<SocketAddrV4>, counts: Arc<Counts>) -> Stranger {
         let suite = TLS13_AES_128_GCM_SHA256.tls13().and_then(|suite| suite.quic_suite());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = posthorn_runtime::tls::provider();
         let mut tls = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider has TLS 1.3")

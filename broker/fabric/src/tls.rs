@@ -20,7 +20,7 @@ use quinn::Connection;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
-use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -101,7 +101,7 @@ impl TlsIdentity {
         node: NodeId,
     ) -> Result<TlsIdentity, TlsError> {
         let TlsFiles { ca_file, cert_file, key_file, crl_file } = files;
-        let provider = Arc::new(ring::default_provider());
+        let provider = posthorn_runtime::tls::provider();
         let roots = Arc::new(read_roots(ca_file)?);
         let chain = read_chain(cert_file)?;
         let expiries = [first_expiry(&chain), first_expiry(&read_chain(ca_file)?)];

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use posthorn_runtime::tls::{public_roots, read_roots};
-use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
@@ -17,7 +16,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client configuration that trusts the authorities in a file, or by default those that browsers
 /// trust.
 pub(super) fn client_config(ca_file: Option<&Path>) -> Result<ClientConfig, String> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(posthorn_runtime::tls::provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
     let builder = match ca_file {

@@ -6,7 +6,6 @@ use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, VarInt};
 use rcgen::{CertificateParams, date_time_ymd};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::version::TLS13;
@@ -279,7 +278,7 @@ async fn dial_with(
     tls_identity: Option<&NodeCertificate>,
     alpn: &[u8],
 ) -> Result<Connection, ConnectionError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = posthorn_runtime::tls::provider();
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .unwrap()
@@ -335,6 +334,6 @@ impl ServerCertVerifier for Trusting {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider().signature_verification_algorithms.supported_schemes()
+        posthorn_runtime::tls::provider().signature_verification_algorithms.supported_schemes()
     }
 }

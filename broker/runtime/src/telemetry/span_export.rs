@@ -2,7 +2,6 @@
 //!
 //! Requests never wait for the collector: spans that do not fit into the queue are dropped and counted.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Uri;
@@ -205,7 +204,7 @@ fn exporter_of(
                 .build()
         }
         TraceProtocol::Http => {
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let provider = crate::tls::provider();
             let tls = ClientConfig::builder_with_provider(provider);
             let tls = tls.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
             let tls = tls.with_root_certificates(roots).with_no_client_auth();

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 use posthorn_config::egress::IntegrationsSettings;
 use rustls::client::{ResolvesClientCert, Resumption};
-use rustls::crypto::ring::default_provider;
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, SignatureScheme};
 use tracing::warn;
@@ -38,7 +37,7 @@ impl BackendTls {
     }
 
     pub fn client_config(self: &Arc<BackendTls>) -> ClientConfig {
-        let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        let mut config = ClientConfig::builder_with_provider(crate::tls::provider())
             .with_safe_default_protocol_versions()
             .expect("ring supports the default versions")
             .with_root_certificates(self.roots.clone())
@@ -59,7 +58,7 @@ impl BackendTls {
     pub fn reload(&self) -> Result<(), FileError> {
         let Some((cert_file, key_file)) = &self.files else { return Ok(()) };
         let (chain, key) = (read_chain(cert_file)?, read_key(key_file)?);
-        let own = CertifiedKey::from_der(chain, key, &default_provider());
+        let own = CertifiedKey::from_der(chain, key, &crate::tls::provider());
         let own = own.map_err(|error| FileError::Unusable { file: key_file.clone(), error })?;
         if let Some(old) = self.certificate.load_full() {
             check_replacement(cert_file, &old, &own)?;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use posthorn_config::tls::{ClientCertificate, ClientTrust, TlsSettings};
-use rustls::crypto::ring;
+use rustls::crypto::CryptoProvider;
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{ServerConfig, version};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -57,6 +57,12 @@ pub enum TlsError {
     Setup(#[from] rustls::Error),
     #[error("no certificate is configured")]
     NoCertificate,
+}
+
+/// The cryptography of all TLS and QUIC connections.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but is otherwise supported")]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 impl ServerTls {
@@ -106,7 +112,7 @@ pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
 }
 
 fn read(settings: &TlsSettings, protocols: &[&str]) -> Result<Read, TlsError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = provider();
     let certificates = Certificates::read(&settings.certificates(), &provider)?;
     let certificates = Arc::new(certificates.ok_or(TlsError::NoCertificate)?);
     let builder = ServerConfig::builder_with_provider(provider.clone())

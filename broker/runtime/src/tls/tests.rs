@@ -290,7 +290,7 @@ impl Office {
     ) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone()).unwrap();
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let builder = ClientConfig::builder_with_provider(crate::tls::provider())
             .with_protocol_versions(versions)
             .unwrap()
             .with_root_certificates(roots);

@@ -9,9 +9,7 @@ use posthorn_base::text_file;
 use posthorn_config::tls::{ClientCertificate as Demand, TlsSettings};
 use posthorn_runtime::tls::{PEM_BYTES_MAX, check_period, read_chain, read_key};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{
-    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
-};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use tokio::net::TcpStream;
@@ -59,7 +57,7 @@ impl<'a> Trust<'a> {
         let chain = read_chain(&tls.cert_file)?;
         check_period(&tls.cert_file, &chain)?;
         let certificate = chain.into_iter().next().ok_or("`cert_file` has no certificate")?;
-        let algorithms = ring::default_provider().signature_verification_algorithms;
+        let algorithms = posthorn_runtime::tls::provider().signature_verification_algorithms;
         let mut identity = None;
         if requires_certificate(tls) {
             identity = own.cert_file.as_ref().zip(own.key_file.as_ref());
@@ -68,7 +66,7 @@ impl<'a> Trust<'a> {
     }
 
     pub(super) async fn connect(self, stream: TcpStream) -> Result<TlsStream<TcpStream>, Failure> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let builder = ClientConfig::builder_with_provider(posthorn_runtime::tls::provider())
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(self.server);
