@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use posthorn_types::connection::message::Message;
+use posthorn_types::connection::message::{Message, compact};
 use posthorn_types::connection::outbox::{Outbox, OutboxLimits};
 pub use posthorn_types::sum::Sum;
 
@@ -138,7 +138,8 @@ impl Budget {
     pub fn charge(self: &Arc<Budget>, message: Message) -> Message {
         let mut charge = Charge::new(self);
         charge.set(cost(0, message.payload.len()));
-        let payload = Bytes::from_owner(Charged { payload: message.payload, _charge: charge });
+        let payload =
+            Bytes::from_owner(Charged { payload: compact(message.payload), _charge: charge });
         Message { payload, is_charged: true, ..message }
     }
 }

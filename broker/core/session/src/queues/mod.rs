@@ -7,7 +7,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Instant;
 
-use posthorn_types::connection::message::Message;
+use posthorn_types::connection::message::{Message, compact};
 use posthorn_types::connection::outbox::{Outbox, Position, Progress, Unfinished};
 use posthorn_types::connection::{CloseCause, CloseFrame};
 use posthorn_types::message::outcome::DeliverError;
@@ -88,7 +88,7 @@ impl<R> Queues<R> {
 
     /// After `TooSlow`, the session must ask [`Queues::take_too_slow`].
     pub(crate) fn push_plain(&mut self, plain: PlainMessage) -> Result<Position, DeliverError> {
-        let PlainMessage { message, share, expires_at, is_for_encoding } = plain;
+        let PlainMessage { mut message, share, expires_at, is_for_encoding } = plain;
         let budget = &self.charge.budget;
         let bytes = message.payload.len();
         let mut limits = budget.limits.outbox;
@@ -104,6 +104,10 @@ impl<R> Queues<R> {
             true => budget.has_room_for_charged(share.of(bytes), backlog),
             false => budget.has_room(bytes, backlog),
         };
+        // The first message usually leaves at once, which saves its copy.
+        if has_room && !message.is_charged && !self.outbox.is_empty() {
+            message = Message::new(message.kind, compact(message.payload));
+        }
         has_room.then(|| self.outbox.push_always(message, expires_at)).ok_or(DeliverError::BUSY)
     }
 

@@ -65,6 +65,16 @@ impl Message {
     }
 }
 
+/// The same bytes, which keep no other memory alive. A slice of a read buffer keeps all of it, while
+/// queues count only its length. Bytes that own their memory are not copied.
+pub fn compact(bytes: Bytes) -> Bytes {
+    let owned = Vec::from(bytes);
+    match owned.capacity() - owned.len() <= owned.len() / 16 {
+        true => owned.into(),
+        false => Bytes::copy_from_slice(&owned),
+    }
+}
+
 impl Splice {
     /// A copy of the message with the client's own bytes.
     pub fn apply(&self, Message { kind, payload, .. }: &Message) -> Message {
