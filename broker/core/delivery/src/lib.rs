@@ -243,6 +243,7 @@ impl<H: Host> Delivery<H> {
                 });
             }
             PeerRequest::Flush(from) => {
+                self.publisher.reminders.send_to(from);
                 self.flushes.on_flush(from, |is_done| then(PeerReply::Flush(is_done)));
             }
             PeerRequest::Rpc(Envelope { from, rpc }) => {
@@ -267,6 +268,7 @@ impl<H: Host> Delivery<H> {
         self.bans.review();
         self.gate.review();
         self.fail_over.review();
+        self.publisher.reminders.review();
         if self.copies.has_orphans() {
             self.absences.on_taking_over();
         }

@@ -43,6 +43,7 @@ pub(super) struct TestHost {
     pub(super) is_paused: AtomicBool,
     pub(super) lacks_history: AtomicBool,
     pub(super) has_run: AtomicBool,
+    pub(super) has_slow_replica: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -72,6 +73,7 @@ pub(super) fn node(runs: &[NodeRun]) -> Arc<Delivery<TestHost>> {
         is_paused: false.into(),
         lacks_history: false.into(),
         has_run: true.into(),
+        has_slow_replica: false.into(),
         state: Mutex::default(),
     });
     host.commit(&directory::Command::Raise { version: VERSION_3 });
@@ -311,7 +313,9 @@ impl Host for TestHost {
     }
 
     fn synchronize(&self, _: Option<Duration>, then: impl Then<Known>) {
-        self.after(Duration::ZERO, || then(Known::Everything));
+        let is_slow = self.has_slow_replica.load(Ordering::SeqCst);
+        let known = if is_slow { Known::Runs } else { Known::Everything };
+        self.after(Duration::ZERO, move || then(known));
     }
 
     fn prove_replica(&self, then: impl Then<bool>) {

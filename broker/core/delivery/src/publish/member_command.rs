@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use posthorn_session::Session;
 use posthorn_session::effects::Effects;
-use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::ids::NodeRun;
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::outcome::{Answered, DeliverError, Reached};
 use posthorn_types::sync::Mutex;
@@ -17,6 +17,7 @@ use crate::local::fan_out::is_for;
 use crate::local::handle::Handle;
 use crate::local::rounds::{Visit, Visitor};
 use crate::peers::request::Total;
+use crate::publish::census::{self, count_missed};
 use crate::tally::Tally;
 
 pub(super) struct MemberCommand<H: Host> {
@@ -34,6 +35,8 @@ struct Found<H: Host> {
     reached: Reached,
     /// The members to which the command must be applied.
     pending: Vec<Arc<Handle<H>>>,
+    /// The members of a list or count that their standbys may have taken over.
+    unproven: Vec<Arc<Handle<H>>>,
     has_copies: bool,
 }
 
@@ -51,6 +54,7 @@ impl<H: Host> MemberCommand<H> {
         let found = Mutex::new(Found {
             reached: Reached::default(),
             pending: Vec::new(),
+            unproven: Vec::new(),
             has_copies: false,
         });
         let this = Box::new(MemberCommand {
@@ -75,7 +79,7 @@ impl<H: Host> MemberCommand<H> {
         if !is_selected || session.profile.has_left(&handle.info, &request.topic.audience) {
             return;
         }
-        let Found { reached, pending, has_copies } = &mut *self.found.lock();
+        let Found { reached, pending, unproven, has_copies } = &mut *self.found.lock();
         *has_copies |= session.is_copy();
         let is_new = |after| session.takeover() > after;
         let is_wanted = request.taken_over_after.is_none_or(is_new);
@@ -91,15 +95,10 @@ impl<H: Host> MemberCommand<H> {
             Command::Change(_) | Command::Keyed(..) => pending.push(handle.clone()),
             // Its standby may still take it over. Then the request is repeated.
             _ if session.is_over() => pending.push(handle.clone()),
-            Command::List { after, members_max } if Some(id) > *after => {
-                reached.members.add(id, session.profile.user(&handle.info), *members_max);
-            }
-            Command::List { .. } => (),
-            Command::Get | Command::Post(_) => {
-                reached.accepted += 1;
-                if session.is_reliable() {
-                    reached.movable.on_reached(id);
-                }
+            Command::List { after, .. } if Some(id) <= *after => (),
+            _ if session.had_standby() => unproven.push(handle.clone()),
+            Command::List { .. } | Command::Get | Command::Post(_) => {
+                census::report(reached, &request.command, handle, session);
             }
         }
     }
@@ -116,7 +115,7 @@ impl<H: Host> Visit<H> for MemberCommand<H> {
 
     fn finish(self: Box<Self>, _: Duration) {
         let MemberCommand { local, commands, run, takeovers, request, found, tally } = *self;
-        let Found { mut reached, pending, has_copies } = found.into_inner();
+        let Found { mut reached, pending, unproven, has_copies } = found.into_inner();
         if has_copies && request.taken_over_after.is_none() {
             reached.standbys.push((run, takeovers));
         }
@@ -124,6 +123,7 @@ impl<H: Host> Visit<H> for MemberCommand<H> {
         let has_passed_on = |after| local.passed_on() > after;
         reached.is_incomplete |= request.taken_over_after.is_some_and(has_passed_on);
         tally.split().add(|sum| *sum = reached);
+        census::report_if_owned(&local, &request.command, unproven, tally.split());
         if pending.is_empty() {
             return tally.finish();
         }
@@ -161,9 +161,4 @@ impl<H: Host> Visitor<H> for &MemberCommand<H> {
     ) {
         self.look_at(member, session);
     }
-}
-
-fn count_missed(reached: &mut Reached, member: ConnectionId) {
-    let is_named = reached.movable.on_missed(member);
-    reached.is_incomplete |= !is_named;
 }

@@ -14,11 +14,13 @@
 //! * A paused node still delivers what others publish. Otherwise its clients would have a gap when it continues.
 //! * The publish of a client outlasts a pause, because the client may never learn of a failure.
 
+mod census;
 mod completion;
 mod evicted;
 mod member_command;
 pub(crate) mod missed_owners;
 pub(crate) mod receiver;
+mod reminders;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -43,6 +45,7 @@ use crate::peers::monitor::Expected;
 use crate::peers::request::{Broadcast, Lost, PeerReply, PeerRequest, Total};
 use crate::publish::completion::Completion;
 use crate::publish::receiver::{Receiver, run_for};
+use crate::publish::reminders::Reminders;
 use crate::settings::RETRY_PAUSE;
 use crate::standby::fail_over::{FailOver, Unanswered, may_fail_over};
 use crate::tally::{Once, Tally};
@@ -63,6 +66,7 @@ pub struct Publisher<H: Host> {
     history: Arc<HistoryClient<H>>,
     fail_over: Arc<FailOver<H>>,
     receiver: Arc<Receiver<H>>,
+    pub(crate) reminders: Arc<Reminders<H>>,
     /// A request is numbered and sent under the lock of its topic.
     topics: Mutex<BTreeMap<TopicId, Arc<Mutex<Unsettled>>>>,
     waiting: AtomicUsize,
@@ -106,6 +110,7 @@ impl<H: Host> Publisher<H> {
             history: history.clone(),
             fail_over: fail_over.clone(),
             receiver: receiver.clone(),
+            reminders: Reminders::new(peers),
             topics: Mutex::default(),
             waiting: AtomicUsize::new(0),
             sent: AtomicU64::new(0),
@@ -559,7 +564,7 @@ impl<H: Host> Publisher<H> {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.waiting.load(Ordering::Acquire) + self.topics.lock().len()
+        self.waiting.load(Ordering::Acquire) + self.topics.lock().len() + self.reminders.len()
     }
 }
 

@@ -1,0 +1,146 @@
+//! Counts or lists the members that have had a standby.
+//!
+//! A standby takes over without the owner's knowledge, for example while that is frozen. The
+//! connection may then leave the topic or end. So the owner reports such a member only after it has
+//! proved that it still owns it. One synchronization of the replica proves that for all members. If
+//! the replica is slow or names another owner, the standby is asked, as for a change.
+
+use std::sync::Arc;
+
+use posthorn_session::Session;
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::command::Command;
+use posthorn_types::message::outcome::{Answered, Reached};
+
+use crate::host::{Host, Known, Responder};
+use crate::local::Local;
+use crate::local::handle::Handle;
+use crate::publish::CATCH_UP_MAX;
+use crate::tally::Tally;
+
+/// Adds the members that this node still owns to the answer. The others count as missed.
+pub(super) fn report_if_owned<H: Host>(
+    local: &Arc<Local<H>>,
+    command: &Command,
+    members: Vec<Arc<Handle<H>>>,
+    answer: Tally<Reached>,
+) {
+    let Some(host) = members.first().map(|first| first.host().clone()) else {
+        return answer.finish();
+    };
+    let local = local.clone();
+    let command = command.clone();
+    host.synchronize(Some(CATCH_UP_MAX), move |known| {
+        let is_current = known == Known::Everything;
+        let check = move |answer: &mut Tally<Reached>, member: Arc<Handle<H>>| {
+            if is_current && is_owned(&member) {
+                report_to(answer.split(), &command, &member);
+            } else {
+                ask_standby(answer.split(), command.clone(), &member);
+            }
+        };
+        let slices = if is_current { &local.slices } else { &local.paced };
+        slices.fold(members.into_iter(), answer, check, Tally::finish);
+    });
+}
+
+/// Adds one member to a list or a count.
+pub(super) fn report<H: Host>(
+    reached: &mut Reached,
+    command: &Command,
+    member: &Handle<H>,
+    session: &Session<Responder>,
+) {
+    let id = member.info.connection;
+    if let Command::List { members_max, .. } = command {
+        return reached.members.add(id, session.profile.user(&member.info), *members_max);
+    }
+    reached.accepted += 1;
+    if session.is_reliable() {
+        reached.movable.on_reached(id);
+    }
+}
+
+/// The request must be repeated for a member that has left this node.
+pub(super) fn count_missed(reached: &mut Reached, member: ConnectionId) {
+    let is_named = reached.movable.on_missed(member);
+    reached.is_incomplete |= !is_named;
+}
+
+fn is_owned<H: Host>(member: &Handle<H>) -> bool {
+    let holder = member.host().directory(|all| all.holder(all.entry(member.info.connection)?));
+    holder == Some(member.owner) && !member.has_moved()
+}
+
+/// A refusal also lets the session learn of its move, so that the repetition leaves it out.
+fn ask_standby<H: Host>(answer: Tally<Reached>, command: Command, member: &Arc<Handle<H>>) {
+    let asked = member.clone();
+    let on_answer = move |confirmed: Answered| match confirmed {
+        Ok(_) => report_to(answer, &command, &asked),
+        Err(_) => answer.add(|sum| count_missed(sum, asked.info.connection)),
+    };
+    member.with(|session, out| session.confirm_change(Box::new(on_answer), out));
+}
+
+fn report_to<H: Host>(answer: Tally<Reached>, command: &Command, member: &Handle<H>) {
+    answer.add(|sum| member.read(|session| report(sum, command, member, session)));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering;
+
+    use posthorn_cluster::update_batcher::Change;
+    use posthorn_types::message::command::AudienceRequest;
+
+    use super::*;
+    use crate::Delivery;
+    use crate::peers::request::{Broadcast, PeerReply, Total};
+    use crate::tests::*;
+
+    const COMMANDS: [Command; 2] = [Command::Get, Command::List { after: None, members_max: 9 }];
+
+    #[test]
+    fn a_former_owner_does_not_report_a_member_that_its_standby_has_taken_over() {
+        for command in COMMANDS {
+            let node = node(&[HERE, OTHER]);
+            let members = open_protected(&node, 2);
+            let moved = members[0].info.connection;
+            let first = ask(&node, &command);
+            // The replica learns of the takeover only after the request has arrived.
+            node.host.commit_other(Change::TakenOver(moved));
+            assert_eq!(first.take(), []);
+            node.host.reply("records", Ok(PeerReply::Records(vec![(moved, 0)])));
+            assert_eq!(first.take(), [(1, 1)]);
+            let repetition = ask(&node, &command);
+            assert_eq!((node.host.sent(), repetition.take()), (vec![], vec![(1, 0)]));
+        }
+    }
+
+    #[test]
+    fn an_owner_with_a_slow_replica_asks_the_standby() {
+        for command in COMMANDS {
+            let node = node(&[HERE, OTHER]);
+            open_protected(&node, 2);
+            node.host.has_slow_replica.store(true, Ordering::SeqCst);
+            let results = ask(&node, &command);
+            node.host.pass_ms(0);
+            assert_eq!(results.take(), []);
+            node.host.confirm_all();
+            assert_eq!(results.take(), [(2, 0)]);
+        }
+    }
+
+    /// The result has the numbers of reported and of missed members.
+    fn ask(node: &Delivery<TestHost>, command: &Command) -> Results<(usize, usize)> {
+        let results = Results::new();
+        let request = AudienceRequest::new(group("room"), command.clone());
+        let broadcast = Broadcast { request, publication: None, encoded: Default::default() };
+        let then = results.map(|total: Total| {
+            let Reached { accepted, members, movable, .. } = total.unwrap();
+            (accepted as usize + members.finish(9).0.len(), movable.missed.len())
+        });
+        node.receiver.on_request(HERE, &broadcast, then);
+        results
+    }
+}
