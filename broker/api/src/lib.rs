@@ -46,11 +46,14 @@ pub use crate::checks::remote::Remote;
 use crate::checks::request_sizes::{
     DEPLOY_REQUEST_BYTES_MAX, OTHER_REQUEST_BYTES_MAX, RequestSizes,
 };
+pub use crate::checks::slot::IDLE_MIN;
 use crate::console::Endpoints;
 pub use crate::listeners::admin::Admin;
 use crate::listeners::dispatcher::Dispatcher;
 pub use crate::listeners::edge_calls::EdgeCalls;
-use crate::listeners::listener::{HttpListener, Routes};
+pub use crate::listeners::http1::IDLE_MAX;
+use crate::listeners::listener::HttpListener;
+use crate::listeners::peer::Routes;
 use crate::services::administration::Administration;
 use crate::services::bans::Bans;
 use crate::services::cells::CellLinks;

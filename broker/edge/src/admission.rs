@@ -23,7 +23,7 @@ use posthorn_routing::auth::throttles::sender_id;
 use posthorn_runtime::telemetry::Refused;
 use posthorn_types::network::Network;
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::task::TaskTracker;
 
 use crate::lingering_close;
@@ -57,12 +57,16 @@ pub(super) struct Admission {
     /// Sockets without any permit that are closed gracefully. Closing one at once, with its request unread, may discard the
     /// response.
     seen_out: Arc<Semaphore>,
+    /// Notified when a socket arrives, and few permits are left for it.
+    pub(super) shortage: Notify,
 }
 
 /// The limits besides those of the pools. A reload replaces them.
 struct Limits {
     /// For the pools `sockets` and `extra` together. After a reload, one of them may hold more than its own limit.
     open_max: u64,
+    /// With this many open sockets, idle ones of backends make way.
+    crowded: u64,
     rate: Option<Throttle>,
     memory: Option<Memory>,
     retry_after_max: Duration,
@@ -98,6 +102,7 @@ impl Admission {
             limits: ArcSwap::from_pointee(Limits::new(settings, &files)),
             connects: Mutex::new(SharedBucket::new(Instant::now())),
             seen_out: Arc::new(Semaphore::new(Files::seen_out_max(files_max) as usize)),
+            shortage: Notify::new(),
         };
         admission.limit_pools(settings, &files);
         admission
@@ -132,6 +137,9 @@ impl Admission {
     pub(super) fn let_in(&self, address: IpAddr, proxies: &Proxies) -> Result<Permits, Refused> {
         let address = (!proxies.trust(address)).then_some(address);
         let socket = self.acquire_socket(&self.sockets, address);
+        if socket.is_err() || self.open_sockets() >= self.limits.load().crowded {
+            self.shortage.notify_waiters();
+        }
         match socket.and_then(|socket| Ok((socket, self.handshakes.acquire(address)?))) {
             Ok((socket, handshake)) => {
                 let handshake = Some(Handshake::new(handshake, &self.gauge));
@@ -230,6 +238,7 @@ impl Limits {
     fn new(settings: &EdgeSettings, files: &Files) -> Limits {
         Limits {
             open_max: files.open_max,
+            crowded: files.sockets_max - files.sockets_max / 16,
             rate: settings.connects_throttle(),
             memory: settings.memory_bytes_max.0.map(Memory::new),
             retry_after_max: settings.retry_after_max_s.0,

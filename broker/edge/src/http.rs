@@ -12,9 +12,8 @@
 //! Beyond the limits, `admission` has other permits in their stead.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
-use posthorn_api::Remote;
+use posthorn_api::{IDLE_MAX, IDLE_MIN, Remote};
 use posthorn_api_gateway::proxies::{Chain, Proxies};
 use posthorn_runtime::telemetry::Refused;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -24,9 +23,6 @@ use crate::permits::Permits;
 use crate::reply::{Reply, refuse};
 use crate::request::{self, BadHead, CallHead, Head, Headers, Request};
 use crate::{Edge, Peer, library, lingering_close};
-
-/// Maximum time from the end of a call to the end of the next request's headers.
-const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// The client that sent a request, as reported by trusted proxies.
 pub(super) struct Client {
@@ -51,9 +47,17 @@ where
 {
     let (mut deadline, mut has_called) = (deadline, false);
     loop {
-        let read =
-            tokio::time::timeout_at(deadline, request::read(stream, edge.admission.head_limits()))
-                .await;
+        let read = request::read(stream, edge.admission.head_limits());
+        let read = tokio::select! {
+            biased;
+            read = tokio::time::timeout_at(deadline, read) => read,
+            () = must_make_way(edge), if has_called => {
+                // A request that crosses the close learns that it had no effect.
+                edge.gateway.metrics().api.idle_closed.increment(1);
+                Reply::empty(503).with("Retry-After", "1").send(stream).await;
+                return None;
+            }
+        };
         match read {
             Ok(Ok(Request::Handshake(head, early))) => {
                 if let Some(fault) = head.fault_without_events
@@ -113,6 +117,12 @@ where
         }
         (deadline, has_called) = (Instant::now() + IDLE_MAX, true);
     }
+}
+
+/// Returns when an idle connection must close, because new sockets need its permit.
+async fn must_make_way(edge: &Edge) {
+    tokio::time::sleep(IDLE_MIN).await;
+    edge.admission.shortage.notified().await;
 }
 
 /// Answers a call. None if the connection has ended.

@@ -63,7 +63,8 @@ use crate::task::Task;
 use crate::transport::Transport;
 use crate::transport::tcp::OverTcp;
 
-const BACKLOG: u32 = 4096;
+/// The kernel lowers it to its own limit, `net.core.somaxconn` on Linux.
+const BACKLOG: u32 = 32_767;
 /// One task that accepts clients keeps this many workers busy. A new client wakes all such tasks, so more would only cost time.
 const WORKERS_PER_ACCEPTOR: usize = 8;
 /// Protocols offered over TLS (ALPN). A WebSocket handshake is an HTTP/1.1 request.

@@ -21,9 +21,8 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "never-answer-a-stream-of-posts",
         file: "broker/api/src/services/connections.rs",
-        old: "tokio::spawn(probed(posts.run(request.into_inner())));",
-        new: "tokio::spawn(probed(posts.run(request.into_inner())));\n\
-              std::future::pending::<()>().await;",
+        old: "Ok(Response::new(answers))",
+        new: "std::future::pending::<()>().await;\nOk(Response::new(answers))",
         caught_by: Test::Swarm("errors"),
     },
     Mutant {

@@ -7,5 +7,6 @@ mod fence_key;
 pub(crate) mod history;
 pub(crate) mod publish;
 pub(crate) mod request_streams;
+pub(crate) mod responses;
 pub(crate) mod target;
 pub(crate) mod values;

@@ -13,6 +13,7 @@ use posthorn_proto::v1::{
 use posthorn_routing::auth::callers::Caller;
 use posthorn_session::encodings::envelope::fault_of_event_name;
 use posthorn_session::encodings::web_pubsub::upstream::TTL_MAX_S;
+use posthorn_types::connection::message::compact;
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::message::command::Command;
@@ -22,12 +23,12 @@ use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::post::{Body, Post};
 use posthorn_types::message::topic::{Audience, Topic};
 use posthorn_types::trace::TraceContext;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tonic::{Status, Streaming};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tonic::Status;
 
 use crate::calls::attempt::Attempt;
 use crate::calls::call_span::{begin_in_stream, end_in_stream};
-use crate::calls::request_streams::next_request;
+use crate::calls::request_streams::Requests;
 use crate::calls::target::Target;
 use crate::checks::call_headers::{MessageHeaders, Place};
 use crate::checks::fields::{IDEMPOTENCY_KEY_BYTES_MAX, TIMEOUT_MAX, progress_of};
@@ -60,7 +61,6 @@ pub(crate) struct PublishStream {
     pub(crate) timeout: Duration,
     pub(crate) last: LastRequest,
     pub(crate) headers: MessageHeaders,
-    pub(crate) answers: mpsc::Sender<Result<PublishManyResponse, Status>>,
 }
 
 impl Publish {
@@ -82,17 +82,17 @@ impl Publish {
 
 impl PublishStream {
     /// Publishes in order until the caller ends the stream or disconnects.
-    pub(crate) async fn run(self, mut requests: Streaming<PublishManyRequest>) {
-        let mut leaving = std::pin::pin!(self.gateway.draining().leaving());
+    pub(crate) async fn run(
+        self,
+        mut requests: Requests<PublishManyRequest, PublishManyResponse>,
+    ) -> Result<(), Status> {
         let history_room = Arc::new(Semaphore::new(HISTORY_BYTES_MAX));
-        while let Some((PublishManyRequest { sequence, publish }, permit)) =
-            next_request(&mut requests, &self.answers, &mut leaving).await
-        {
+        while let Some((PublishManyRequest { sequence, publish }, place)) = requests.next().await? {
             let span = begin_in_stream(PUBLISH_MANY);
             let trace = span.context();
             let answer = move |reached: Result<Reached, ApiError>| {
                 end_in_stream(span, &reached);
-                drop(permit.send(Ok(answer_of(sequence, reached))));
+                place.send(answer_of(sequence, reached));
             };
             match self.accept(publish.unwrap_or_default(), trace) {
                 Ok(Publish { target, command, arrival: None }) => {
@@ -105,6 +105,7 @@ impl PublishStream {
                 Err(error) => answer(Err(error)),
             }
         }
+        Ok(())
     }
 
     /// Returns once the next message may follow.
@@ -255,7 +256,7 @@ fn post_of(caller: &Caller, request: PublishRequest, bytes_max: usize) -> Result
     let is_awaited = request.arrival_wait_ms > 0;
     let content = match payload {
         Some(Payload::Text(text)) => Content::new(DataType::Text, text),
-        Some(Payload::Binary(payload)) => Content::new(DataType::Binary, payload),
+        Some(Payload::Binary(payload)) => Content::new(DataType::Binary, compact(payload)),
         Some(Payload::Json(json)) => {
             Content::parse(DataType::Json, json.into()).map_err(BadRequest::Json)?
         }

@@ -1,36 +1,117 @@
 //! Reads gRPC streams in which each request gets one answer.
+//!
+//! A request is read only when there is a place for its answer. So a caller that does not read is
+//! slowed down. An error ends the stream only after all answers: the other requests had no effect,
+//! and can be sent to another node.
 
-use std::time::Duration;
+use std::sync::Arc;
 
-use tokio::sync::mpsc::{OwnedPermit, Sender};
-use tokio::time::timeout;
-use tonic::{Status, Streaming};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _};
+use posthorn_base::draining::Draining;
+use posthorn_types::limits::call_memory::Charge;
+use posthorn_types::message::outcome::DeliverError;
+use tokio::sync::mpsc::{self, OwnedPermit, Sender};
+use tonic::{Request, Status, Streaming};
 
+use crate::calls::responses::{self, Responses};
+use crate::checks::call_charge::CallCharge;
+use crate::checks::framing::LastRequest;
 use crate::checks::grpc_status::ApiError;
 
-/// How long a caller may leave a stream's replies unread before the stream is closed.
-const UNREAD_MAX: Duration = Duration::from_secs(60);
+/// The memory of an unread answer with an error.
+const ANSWER_BYTES: usize = 256;
+/// The charge of the stream itself covers this many answers.
+const UNCHARGED_ANSWERS: usize = 64;
 
-/// The next request, and the permit to send its answer. `None` if the stream is over.
-///
-/// An error ends the stream only after all answers. So the caller knows that the other requests had no effect, and can send
-/// them to another node.
-pub(crate) async fn next_request<Q, A>(
-    requests: &mut Streaming<Q>,
-    answers: &Sender<Result<A, Status>>,
-    leaving: impl Future<Output = ()>,
-) -> Option<(Q, OwnedPermit<Result<A, Status>>)> {
-    let permit = timeout(UNREAD_MAX, answers.clone().reserve_owned()).await.ok()?.ok()?;
-    let request = tokio::select! {
-        request = requests.message() => request,
-        () = leaving => Err(ApiError::draining().into()),
+/// The requests `Q` of one stream, whose answers are `A`.
+pub(crate) struct Requests<Q, A> {
+    stream: Streaming<Q>,
+    last: LastRequest,
+    charge: Option<Arc<CallCharge>>,
+    answers: Sender<Queued<A>>,
+    leaving: BoxFuture<'static, ()>,
+}
+
+/// The place for the answer to one request. If it is dropped, the stream fails.
+pub(crate) struct Answer<A>(Option<(OwnedPermit<Queued<A>>, Option<Charge>)>);
+
+struct Queued<A> {
+    answer: Option<A>,
+    _charge: Option<Charge>,
+}
+
+/// Runs `task` with the requests of a call, of which `unread_max` may have unread answers.
+pub(crate) fn serve<Q, A, F>(
+    request: Request<Streaming<Q>>,
+    unread_max: usize,
+    draining: Draining,
+    task: impl FnOnce(Requests<Q, A>) -> F,
+) -> Responses<A>
+where
+    A: Send + 'static,
+    F: Future<Output = Result<(), Status>> + Send + 'static,
+{
+    let (answers, queue) = mpsc::channel(unread_max);
+    let charge = request.extensions().get::<Arc<CallCharge>>().cloned();
+    let requests = Requests {
+        last: LastRequest::of(&request),
+        charge: charge.clone(),
+        stream: request.into_inner(),
+        answers,
+        leaving: async move { draining.leaving().await }.boxed(),
     };
-    let status = match request {
-        Ok(request) => return Some((request?, permit)),
-        Err(status) => status,
+    let answer = move |queued: Result<Queued<A>, Status>| {
+        // The answers can outlast the requests.
+        let _ = &charge;
+        queued?.answer.ok_or_else(|| ApiError::from(DeliverError::Unknown).into())
     };
-    drop(permit);
-    let all_permits = timeout(UNREAD_MAX, answers.reserve_many(answers.max_capacity()));
-    all_permits.await.ok()?.ok()?.next()?.send(Err(status));
-    None
+    responses::of_task(queue, task(requests)).map(answer).boxed()
+}
+
+impl<Q: prost::Message + Default, A> Requests<Q, A> {
+    /// None if the caller has sent all. Must not be called again after an error.
+    pub(crate) async fn next(&mut self) -> Result<Option<(Q, Answer<A>)>, Status> {
+        let left = |_| Status::cancelled("the caller has left");
+        let mut charge = None;
+        if let Some(call) = &self.charge {
+            call.on_message_passed();
+            let places = self.answers.max_capacity();
+            if places - self.answers.capacity() >= UNCHARGED_ANSWERS {
+                charge = call.account.charge_optional(ANSWER_BYTES);
+                if charge.is_none() {
+                    let beyond_uncharged = places - UNCHARGED_ANSWERS + 1;
+                    drop(self.answers.reserve_many(beyond_uncharged).await.map_err(left)?);
+                }
+            }
+        }
+        let permit = self.answers.clone().reserve_owned().await.map_err(left)?;
+        let request = tokio::select! {
+            request = self.stream.message() => request?,
+            () = &mut self.leaving => return Err(ApiError::draining().into()),
+        };
+        let Some(mut request) = request else { return Ok(None) };
+        if let Some(large) = self.last.take_large() {
+            request = Q::decode(large).map_err(|error| Status::internal(error.to_string()))?;
+        }
+        Ok(Some((request, Answer(Some((permit, charge))))))
+    }
+}
+
+impl<A> Answer<A> {
+    pub(crate) fn send(mut self, answer: A) {
+        self.fill(Some(answer));
+    }
+
+    fn fill(&mut self, answer: Option<A>) {
+        if let Some((permit, charge)) = self.0.take() {
+            permit.send(Queued { answer, _charge: charge });
+        }
+    }
+}
+
+impl<A> Drop for Answer<A> {
+    fn drop(&mut self) {
+        self.fill(None);
+    }
 }

@@ -16,7 +16,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Uri};
 use axum::response::Response;
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
 use flate2::bufread::MultiGzDecoder;
 use futures_util::stream;
 use http_body_util::BodyExt as _;
@@ -25,6 +25,7 @@ use posthorn_base::batch::take_turns;
 use prost::encoding::decode_varint;
 use tonic::Status;
 
+use crate::checks::call_charge::CallCharge;
 use crate::checks::grpc_status::{ApiError, BadRequest};
 use crate::checks::request_cost::{self, Fault};
 
@@ -40,6 +41,8 @@ const REFLECTION: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionI
 const FORWARD: &str = "/posthorn.cluster.v1.CellService/Forward";
 /// Field 1 as a varint. Encoders write the fields of a message in the order of their numbers.
 const SEQUENCE_KEY: u8 = 0x08;
+/// The charge of a call covers a message of this size, and so does tonic's first buffer.
+const SMALL_BYTES: usize = 4 * 1024;
 
 /// The messages of one call.
 struct Messages {
@@ -52,11 +55,13 @@ struct Messages {
     is_complete: bool,
     /// None if a message that is too large ends the call.
     last: Option<LastRequest>,
+    charge: Option<Arc<CallCharge>>,
 }
 
-/// Whether the last request of a stream was too large or too costly. If so, only its sequence number is left of it.
+/// The last request of a stream, if tonic has got only its sequence number. Either it was too large
+/// or too costly, or it would enlarge tonic's buffer for as long as the stream lasts.
 #[derive(Clone, Default)]
-pub(crate) struct LastRequest(Arc<Mutex<Option<BadRequest>>>);
+pub(crate) struct LastRequest(Arc<Mutex<Option<Result<Bytes, BadRequest>>>>);
 
 impl LastRequest {
     pub(crate) fn of<T>(request: &tonic::Request<T>) -> LastRequest {
@@ -64,7 +69,12 @@ impl LastRequest {
     }
 
     pub(crate) fn check_size(&self) -> Result<(), BadRequest> {
-        self.0.lock().clone().map_or(Ok(()), Err)
+        self.0.lock().clone().transpose().map(drop)
+    }
+
+    /// The encoded request, if it is within the limits and tonic has not got it.
+    pub(crate) fn take_large(&self) -> Option<Bytes> {
+        self.0.lock().take_if(|last| last.is_ok())?.ok()
     }
 }
 
@@ -97,6 +107,7 @@ pub(crate) async fn read<F: Future<Output = Response>>(
         is_gzip,
         is_complete: false,
         last,
+        charge: head.extensions.get().cloned(),
     };
     let messages = stream::try_unfold(messages, |mut messages| async move {
         let message = messages.next().await?;
@@ -124,11 +135,15 @@ impl Messages {
         let is_compressed = self.is_gzip && self.received[0] == COMPRESSED;
         let bytes = (&self.received[1..]).get_u32() as usize;
         let kept = bytes.min(self.bytes_max);
+        if let Err(busy) = self.charge(kept).await {
+            self.discard(PREFIX_BYTES + bytes).await?;
+            return Err(busy);
+        }
         if !self.receive(PREFIX_BYTES + kept).await? {
             return Ok(self.rest());
         }
         let mut message = self.received.split_to(PREFIX_BYTES + kept);
-        // Also for a single request: the library counts the unread frames of a call that has ended against the connection.
+        // Also for a single request: a proxy that is still sending might lose the status.
         self.discard(bytes - kept).await?;
         let is_cut = kept < bytes;
         if is_compressed {
@@ -138,6 +153,8 @@ impl Messages {
                 Err(error) if !is_cut => return Err(failure(BadRequest::Gzip(error.to_string()))),
                 Ok(_) | Err(_) => message = prefixed(&plain),
             }
+            drop(plain);
+            self.charge(message.len()).await?;
         }
         let fault = match is_cut || message.len() - PREFIX_BYTES > self.bytes_max {
             true => Some(BadRequest::TooLarge { bytes_max: self.bytes_max }),
@@ -146,11 +163,24 @@ impl Messages {
         let Some(LastRequest(last)) = &self.last else {
             return fault.map_or(Ok(Some(message)), |fault| Err(failure(fault)));
         };
-        if fault.is_some() {
+        let is_large = message.len() > SMALL_BYTES && message[0] == PLAIN;
+        let kept = fault.map(Err).or_else(|| is_large.then(|| Ok(message.slice(PREFIX_BYTES..))));
+        if kept.is_some() {
             message = prefixed(sequence_of(&message[PREFIX_BYTES..]));
+            // The rest must not keep the buffer of this message.
+            self.received = Bytes::copy_from_slice(&self.received);
         }
-        *last.lock() = fault;
+        *last.lock() = kept;
         Ok(Some(message))
+    }
+
+    /// The receiver is mutable because the body is not `Sync`.
+    async fn charge(&mut self, bytes: usize) -> Result<(), axum::Error> {
+        let Some(charge) = self.charge.as_ref().filter(|_| bytes > SMALL_BYTES) else {
+            return Ok(());
+        };
+        let charged = charge.on_message(bytes, !self.is_complete).await;
+        charged.map_err(|busy| axum::Error::new(Status::from(ApiError::from(busy))))
     }
 
     fn fault_of_cost(&self, message: &[u8]) -> Result<Option<BadRequest>, axum::Error> {
@@ -179,9 +209,10 @@ impl Messages {
             self.received = match std::mem::take(&mut self.received) {
                 earlier if earlier.is_empty() => data,
                 earlier => {
-                    let mut both = BytesMut::from(earlier);
+                    let mut both = Vec::from(earlier);
+                    both.reserve_exact(data.len().max(bytes - both.len()));
                     both.extend_from_slice(&data);
-                    both.freeze()
+                    both.into()
                 }
             };
         }

@@ -1,4 +1,4 @@
-//! Charges a gRPC or JSON call to the rate limits, and checks its headers and its query, before its body is read.
+//! Charges a gRPC or JSON call to the rate limits and the memory, and checks its headers and its query, before its body is read.
 //!
 //! So a body that does not parse is throttled like any other. A stream of posts or publishes is charged for each request instead.
 
@@ -16,8 +16,9 @@ use posthorn_routing::auth::callers::{Caller, Denied};
 use tonic::Status;
 
 use crate::checks::audit;
+use crate::checks::call_charge::{CallCharge, announced_bytes};
 use crate::checks::descriptors::{
-    ADMIN_SERVICE, BAN_SERVICE, CONNECTION_SERVICE, DEPLOYMENT_SERVICE, service_of,
+    ADMIN_SERVICE, BAN_SERVICE, CELL_SERVICE, CONNECTION_SERVICE, DEPLOYMENT_SERVICE, service_of,
 };
 use crate::checks::framing;
 use crate::checks::grpc_status::ApiError;
@@ -27,6 +28,8 @@ use crate::checks::request_sizes::RequestSizes;
 
 /// How long a refusal waits for the body of its request.
 const REFUSED_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The buffers of a stream, with a small request and its first answers.
+const STREAM_BYTES: usize = 32 * 1024;
 
 #[derive(Clone)]
 pub(crate) struct Intake {
@@ -46,8 +49,9 @@ pub(crate) async fn accept<F: Future<Output = Response>>(
 ) -> Response {
     audit::expect_grpc(&mut request);
     let bytes_max = intake.sizes.at(request.uri().path());
-    let Err(error) = intake.check(&request) else {
-        return framing::read(bytes_max, request, next).await;
+    let error = match intake.check(&request).and_then(|()| intake.charge(&mut request, bytes_max)) {
+        Ok(_charge) => return framing::read(bytes_max, request, next).await,
+        Err(error) => error,
     };
     if request.extensions().get::<Transcoded>().is_none() {
         drop_body(request.into_body(), framing::PREFIX_BYTES + bytes_max).await;
@@ -66,6 +70,30 @@ pub(crate) async fn drop_body(body: Body, bytes_max: usize) {
 }
 
 impl Intake {
+    /// Health checks and the links of other cells have their own limits.
+    fn charge(
+        &self,
+        request: &mut Request,
+        bytes_max: usize,
+    ) -> Result<Option<Arc<CallCharge>>, ApiError> {
+        let path = request.uri().path();
+        let extensions = request.extensions();
+        if extensions.get::<Caller>().is_none() || service_of(path) == CELL_SERVICE {
+            return Ok(None);
+        }
+        let bytes = match extensions.get::<Transcoded>() {
+            Some(Transcoded) => announced_bytes(request.headers(), bytes_max),
+            None if framing::takes_stream(path) => STREAM_BYTES,
+            None => 0,
+        };
+        let charge = Arc::new(CallCharge::new(&self.gateway, extensions, bytes)?);
+        // A gRPC message is charged when its length has arrived.
+        if extensions.get::<Transcoded>().is_none() {
+            request.extensions_mut().insert(charge.clone());
+        }
+        Ok(Some(charge))
+    }
+
     fn check(&self, request: &Request) -> Result<(), ApiError> {
         // A health check has no caller.
         let Some(caller) = request.extensions().get::<Caller>() else { return Ok(()) };

@@ -3,6 +3,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod authentication;
+pub(crate) mod call_charge;
 pub(crate) mod call_headers;
 pub(crate) mod checked;
 pub(crate) mod descriptors;
@@ -13,6 +14,7 @@ pub(crate) mod hosts;
 pub(crate) mod http_request;
 pub(crate) mod intake;
 pub(crate) mod json_request;
+pub(crate) mod known_stages;
 pub(crate) mod legacy;
 pub(crate) mod log_target;
 pub(crate) mod misdirected;

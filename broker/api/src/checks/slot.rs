@@ -1,13 +1,16 @@
-//! Limits for a connection until a caller has authenticated over it, and for its age.
+//! A connection's place at its listener: whether it has authenticated, is idle or is too old.
 
-use std::sync::Arc;
+use std::convert::Infallible;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use axum::http::{Extensions, HeaderMap, header};
 use parking_lot::Mutex;
 use posthorn_base::ids;
-use posthorn_types::limits::slots::{SlotId, Slots};
+use posthorn_types::limits::call_memory::Account;
+use posthorn_types::limits::slots::{Entry, SlotId, Slots, Tenure};
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -17,29 +20,148 @@ const HEALTH_CALLS_MAX: usize = 8;
 /// The user agents of the gRPC project. Its libraries for Python, C++, Ruby and PHP also name `grpc-c`.
 const LIBRARIES: [&str; 5] = ["grpc-go/", "grpc-c/", "grpc-java-", "grpc-node-js/", "grpc-dotnet/"];
 
-pub(crate) type SharedSlots = Arc<Mutex<Slots<CancellationToken>>>;
+/// A connection counts as idle after at least this long without a call.
+pub const IDLE_MIN: Duration = Duration::from_secs(2);
+
+/// The slots of a listener.
+pub(crate) struct SharedSlots {
+    slots: Mutex<Slots<CancellationToken>>,
+    /// Notified when a waiting connection may get a slot.
+    changed: Notify,
+}
 
 /// The slot of one connection, shared with its requests.
 pub(crate) struct Slot {
-    slots: SharedSlots,
-    id: SlotId,
+    shared: Arc<SharedSlots>,
+    /// None if the listener is full, and rejects the connection's requests.
+    id: Option<SlotId>,
+    /// Cancelled when another connection has got the slot.
+    pub(crate) displacement: CancellationToken,
     is_authenticated: AtomicBool,
+    is_for_one_call: AtomicBool,
+    /// Only the connection's task changes it.
+    activity: Mutex<Activity>,
     /// Notified if the caller can move to a new connection without a failed call.
     replaceable: Notify,
     pub(crate) health_calls: Arc<Semaphore>,
+    pub(crate) account: OnceLock<Arc<Account>>,
+}
+
+/// Without calls, a connection passes through these, one step in each [`IDLE_MIN`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Activity {
+    Calling,
+    Used,
+    Unused,
+    Idle,
+}
+
+impl SharedSlots {
+    pub(crate) fn new(max: usize, patience: Duration) -> Arc<SharedSlots> {
+        let slots = Mutex::new(Slots::new(Instant::now(), max, patience));
+        Arc::new(SharedSlots { slots, changed: Notify::new() })
+    }
+
+    /// Waits until a new connection gets a slot or is refused.
+    pub(crate) async fn take(self: &Arc<Self>, address: IpAddr) -> Arc<Slot> {
+        let displacement = CancellationToken::new();
+        let id = loop {
+            let entry = self.slots.lock().open(Instant::now(), address, displacement.clone());
+            match entry {
+                Entry::Opened { id, displaced } => {
+                    displaced.iter().for_each(CancellationToken::cancel);
+                    break Some(id);
+                }
+                Entry::Refused => break None,
+                Entry::Wait(until) => {
+                    let _ = tokio::time::timeout_at(until.into(), self.changed.notified()).await;
+                }
+            }
+        };
+        Arc::new(Slot {
+            shared: self.clone(),
+            id,
+            displacement,
+            is_authenticated: AtomicBool::new(false),
+            is_for_one_call: AtomicBool::new(false),
+            activity: Mutex::new(Activity::Used),
+            replaceable: Notify::new(),
+            health_calls: Arc::new(Semaphore::new(HEALTH_CALLS_MAX)),
+            account: OnceLock::new(),
+        })
+    }
 }
 
 impl Slot {
-    pub(crate) fn new(slots: SharedSlots, id: SlotId) -> Arc<Slot> {
-        let health_calls = Arc::new(Semaphore::new(HEALTH_CALLS_MAX));
-        let (is_authenticated, replaceable) = (AtomicBool::new(false), Notify::new());
-        Arc::new(Slot { slots, id, is_authenticated, replaceable, health_calls })
+    pub(crate) fn is_refused(&self) -> bool {
+        self.id.is_none()
+    }
+
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Ordering::Relaxed)
+    }
+
+    /// Whether the listener is too full to keep a connection of HTTP/1.1 after its call.
+    pub(crate) fn is_for_one_call(&self) -> bool {
+        self.is_for_one_call.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn has_calls(&self) -> bool {
+        *self.activity.lock() == Activity::Calling
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        *self.activity.lock() == Activity::Idle
+    }
+
+    pub(crate) fn on_call(&self) {
+        if std::mem::replace(&mut *self.activity.lock(), Activity::Calling) == Activity::Idle {
+            self.change(Slots::on_used);
+        }
+    }
+
+    pub(crate) fn on_calls_ended(&self) {
+        let mut activity = self.activity.lock();
+        if *activity == Activity::Calling {
+            *activity = Activity::Used;
+        }
     }
 
     fn on_authenticated(&self) {
-        if !self.is_authenticated.swap(true, Ordering::Relaxed) {
-            self.slots.lock().on_authenticated(self.id);
+        if self.is_authenticated.swap(true, Ordering::Relaxed) {
+            return;
         }
+        match self.change(|slots, id| slots.on_authenticated(Instant::now(), id)) {
+            Some(Tenure::Stays { displaced }) => {
+                displaced.iter().for_each(CancellationToken::cancel);
+            }
+            Some(Tenure::OneCall) | None => self.is_for_one_call.store(true, Ordering::Relaxed),
+        }
+    }
+
+    /// Reports when the connection has become idle. So calls need not take the listener's lock.
+    pub(crate) async fn watch_idleness(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(IDLE_MIN).await;
+            let mut activity = self.activity.lock();
+            match *activity {
+                Activity::Used => *activity = Activity::Unused,
+                Activity::Unused if self.is_authenticated() => {
+                    *activity = Activity::Idle;
+                    self.change(|slots, id| slots.on_idle(Instant::now(), id));
+                }
+                Activity::Calling | Activity::Unused | Activity::Idle => (),
+            }
+        }
+    }
+
+    fn change<T>(
+        &self,
+        change: impl FnOnce(&mut Slots<CancellationToken>, SlotId) -> T,
+    ) -> Option<T> {
+        let result = change(&mut self.shared.slots.lock(), self.id?);
+        self.shared.changed.notify_one();
+        Some(result)
     }
 
     /// Returns when the connection must close because no authenticated call arrived in time.
@@ -60,7 +182,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.slots.lock().on_closed(self.id);
+        self.change(|slots, id| slots.remove(Instant::now(), id));
     }
 }
 
@@ -119,12 +241,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_expires_unless_a_caller_authenticates() {
-        let slots: SharedSlots = Arc::new(Mutex::new(Slots::new(2)));
-        let open = || {
-            let opened = slots.lock().open([192, 0, 2, 1].into(), CancellationToken::new());
-            Slot::new(slots.clone(), opened.expect("a slot").id)
-        };
-        let (stranger, caller) = (open(), open());
+        let slots = SharedSlots::new(2, Duration::ZERO);
+        let stranger = slots.take([192, 0, 2, 1].into()).await;
+        let caller = slots.take([192, 0, 2, 1].into()).await;
         let mut extensions = Extensions::new();
         extensions.insert(caller.clone());
         on_authenticated(&extensions);

@@ -99,7 +99,9 @@ async fn collect(request: Request, passed: &mut Vec<Passed>) -> Response {
     let mut messages = request.into_body().into_data_stream();
     while let Some(message) = messages.next().await {
         passed.push(match message {
-            Ok(message) if last.check_size().is_ok() => Passed::Message(message),
+            Ok(message) if last.check_size().is_ok() => {
+                Passed::Message(last.take_large().map_or(message, |large| prefixed(&large)))
+            }
             Ok(sequence) => Passed::Dropped(sequence),
             Err(_) => Passed::Error,
         });

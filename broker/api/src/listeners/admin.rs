@@ -16,7 +16,8 @@ use posthorn_runtime::telemetry::{Exporter, ListenerMetrics};
 use tokio::net::TcpListener;
 
 use crate::checks::remote::log_refusal;
-use crate::listeners::listener::{HttpListener, Routes};
+use crate::listeners::listener::HttpListener;
+use crate::listeners::peer::Routes;
 
 /// The HTTP server for operators and Prometheus.
 pub struct Admin {

@@ -19,7 +19,7 @@ use crate::services::connect::Connect;
 use crate::services::hubs::{self, Hubs};
 use crate::services::management::{self, Management, is_for_connections};
 
-type Responding = BoxFuture<'static, Result<Response, Infallible>>;
+pub(crate) type Responding = BoxFuture<'static, Result<Response, Infallible>>;
 
 pub(crate) struct Dispatcher {
     pub(crate) hosts: Hosts,
@@ -91,7 +91,7 @@ impl Dispatcher {
     }
 }
 
-/// The response to HEAD. Over HTTP/2, hyper would send the body. Without its length, Node.js does
+/// The response to HEAD. Over HTTP/2, the body would be sent. Without its length, Node.js does
 /// not reuse the connection.
 fn without_body(response: Response) -> Response {
     let (mut head, body) = response.into_parts();

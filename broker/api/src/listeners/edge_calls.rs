@@ -38,7 +38,8 @@ use crate::checks::hosts::{self, Hosts};
 use crate::checks::log_target;
 use crate::checks::remote::Remote;
 use crate::checks::slot::PreAuthPermit;
-use crate::listeners::listener::{Socket, without_needless_length};
+use crate::listeners::peer::without_needless_length;
+use crate::listeners::wire::Socket;
 use crate::services::hubs::{self, Hubs};
 use crate::services::management::{self, Management};
 

@@ -3,6 +3,8 @@
 pub(crate) mod admin;
 pub(crate) mod dispatcher;
 pub(crate) mod edge_calls;
-mod late_streams;
+pub(crate) mod http1;
+mod http2;
 pub(crate) mod listener;
-mod turns;
+pub(crate) mod peer;
+mod wire;

@@ -22,16 +22,15 @@ use posthorn_proto::v1::{ListBusiestRequest, ListBusiestResponse};
 use posthorn_routing::auth::callers::Denied;
 use posthorn_routing::auth::hubs::Grant;
 use posthorn_types::ids::NodeId;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use crate::calls::responses::Responses;
 use crate::checks::audit::Audit;
 use crate::checks::authentication::caller_of;
 use crate::checks::fields::deadline_of;
 use crate::checks::fields::id_of;
 use crate::checks::grpc_status::ApiError;
-use crate::services::grpc_service::{Responses, grpc_service};
+use crate::services::grpc_service::grpc_service;
 use crate::services::tail;
 
 /// For finding the stage of a connection.
@@ -210,9 +209,7 @@ impl Administration {
         let audit = audit.begin();
         let subscriber =
             audit.end(self.operator.tail(id, payloads).await).map_err(ApiError::from)?;
-        let (events, shown) = mpsc::channel(tail::EVENTS_MAX);
-        tokio::spawn(tail::show(self.operator.clone(), subscriber, events));
-        Ok(Response::new(ReceiverStream::new(shown)))
+        Ok(Response::new(tail::show(self.operator.clone(), subscriber)))
     }
 }
 

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use posthorn_auth::principal::Verb;
 use posthorn_auth::scope::Scope;
-use posthorn_base::probed::probed;
 use posthorn_config::api::LegacyCall;
 use posthorn_config::node::ApiSettings;
 use posthorn_engine::delivery::wire::answers::encode_session;
@@ -21,19 +20,19 @@ use posthorn_proto::v1::{
 };
 use posthorn_routing::auth::callers::Caller;
 use posthorn_runtime::telemetry::TraceSpan;
-use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::connection::message::{Message, MessageKind, compact};
 use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::outcome::Details;
 use posthorn_types::message::post::Post;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::calls::call_span::{
     begin_grpc, begin_in_stream, end_grpc, end_in_stream, set_connection_id,
 };
-use crate::calls::request_streams::next_request;
+use crate::calls::request_streams::{self, Requests};
+use crate::calls::responses::Responses;
 use crate::checks::audit::Audit;
 use crate::checks::authentication::caller_of;
 use crate::checks::call_headers::{MessageHeaders, Place};
@@ -43,11 +42,13 @@ use crate::checks::fields::{
 use crate::checks::framing::LastRequest;
 use crate::checks::grpc_status::{ApiError, BadRequest};
 use crate::checks::http_request::typed_post;
-use crate::services::grpc_service::{Responses, grpc_service};
+use crate::services::grpc_service::grpc_service;
 use crate::services::listing;
 
 const POST_TO_CONNECTION: &str = "posthorn.v1.ConnectionService/PostToConnection";
 const POST_TO_CONNECTIONS: &str = "posthorn.v1.ConnectionService/PostToConnections";
+/// The payloads of one stream that may be unanswered. It is a quarter of a destination's window.
+const UNANSWERED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 pub(crate) struct Connections {
     gateway: Arc<Gateway>,
@@ -116,9 +117,6 @@ impl Connections {
     ) -> Result<Response<Responses<PostToConnectionsResponse>>, Status> {
         let caller = caller_of(&request)?;
         let scope = caller.scope(Verb::Post).map_err(ApiError::from)?;
-        // Each post reserves its place in the channel of replies before it is read. So a caller
-        // that does not read its replies cannot send more posts.
-        let (answers, answered) = mpsc::channel(self.stream_posts_in_flight_max);
         let headers = MessageHeaders::of_posts(&self.gateway, &caller, &request)?;
         let posts = Posts {
             gateway: self.gateway.clone(),
@@ -128,10 +126,11 @@ impl Connections {
             post_timeout: self.post_timeout,
             last: LastRequest::of(&request),
             headers,
-            answers,
         };
-        tokio::spawn(probed(posts.run(request.into_inner())));
-        Ok(Response::new(ReceiverStream::new(answered)))
+        let draining = self.gateway.draining().clone();
+        let unread_max = self.stream_posts_in_flight_max;
+        let answers = request_streams::serve(request, unread_max, draining, |all| posts.run(all));
+        Ok(Response::new(answers))
     }
 
     async fn get_connection(
@@ -216,15 +215,17 @@ struct Posts {
     post_timeout: Duration,
     last: LastRequest,
     headers: MessageHeaders,
-    answers: mpsc::Sender<Result<PostToConnectionsResponse, Status>>,
 }
 
 impl Posts {
     /// Handles posts in order until the caller ends the stream or disconnects.
-    async fn run(self, mut requests: Streaming<PostToConnectionsRequest>) {
-        let mut leaving = std::pin::pin!(self.gateway.draining().leaving());
-        while let Some((PostToConnectionsRequest { sequence, post }, permit)) =
-            next_request(&mut requests, &self.answers, &mut leaving).await
+    async fn run(
+        self,
+        mut requests: Requests<PostToConnectionsRequest, PostToConnectionsResponse>,
+    ) -> Result<(), Status> {
+        let unanswered = Arc::new(Semaphore::new(UNANSWERED_BYTES_MAX));
+        while let Some((PostToConnectionsRequest { sequence, post }, place)) =
+            requests.next().await?
         {
             let mut span = begin_in_stream(POST_TO_CONNECTIONS);
             let trace = span.context().map(Box::new);
@@ -232,7 +233,7 @@ impl Posts {
             set_connection_id(&mut span, &post.connection_id);
             let answer = move |outcome: Result<(), ApiError>| {
                 end_in_stream(span, &outcome);
-                drop(permit.send(Ok(answer_of(sequence, outcome))));
+                place.send(answer_of(sequence, outcome));
             };
             if let Err(throttled) =
                 self.caller.take().and_then(|()| self.gateway.calls.charge_call(&self.caller))
@@ -244,14 +245,20 @@ impl Posts {
                 post_of(&self.caller, post, &self.headers, Place::InStream, self.payload_bytes_max)
             }) {
                 Ok((id, post)) => {
-                    let deadline = Instant::now() + self.post_timeout;
-                    let answer = |outcome: Result<(), _>| answer(outcome.map_err(ApiError::from));
+                    let bytes = post.body.bytes().min(UNANSWERED_BYTES_MAX);
+                    let room = unanswered.clone().acquire_many_owned(bytes as u32).await;
+                    let answer = |outcome: Result<(), _>| {
+                        drop(room);
+                        answer(outcome.map_err(ApiError::from));
+                    };
                     let post = Post { trace, ..post };
-                    self.gateway.calls.post_then(id, self.scope.clone(), post, deadline, answer);
+                    let calls = &self.gateway.calls;
+                    calls.post_then(id, self.scope.clone(), post, self.post_timeout, answer).await;
                 }
                 Err(bad) => answer(Err(bad.into())),
             }
         }
+        Ok(())
     }
 }
 
@@ -280,7 +287,7 @@ fn post_of(
     let connection = id_of(&connection_id)?;
     let message = match payload {
         Some(Payload::Text(text)) => Message::new(MessageKind::Text, Bytes::from(text)),
-        Some(Payload::Binary(payload)) => Message::new(MessageKind::Binary, payload),
+        Some(Payload::Binary(payload)) => Message::new(MessageKind::Binary, compact(payload)),
         None => Message::text(""),
     };
     let bytes = message.payload.len();

@@ -25,8 +25,6 @@ use posthorn_types::message::member_page::MemberPage;
 use posthorn_types::message::outcome::Reached;
 use posthorn_types::message::tags::Tags;
 use posthorn_types::trace::TraceContext;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::calls::attempt::Attempt;
@@ -34,6 +32,8 @@ use crate::calls::call_span::{begin_grpc, end_grpc};
 use crate::calls::history;
 use crate::calls::publish;
 use crate::calls::publish::{PublishStream, reached_of};
+use crate::calls::request_streams;
+use crate::calls::responses::Responses;
 use crate::calls::target::{Target, describe, group_of, topic_of};
 use crate::calls::values;
 use crate::checks::audit::Audit;
@@ -44,7 +44,7 @@ use crate::checks::framing::LastRequest;
 use crate::checks::grpc_status::{ApiError, BadRequest};
 use crate::checks::legacy;
 use crate::checks::request_cost::MESSAGES_MAX;
-use crate::services::grpc_service::{Responses, grpc_service};
+use crate::services::grpc_service::grpc_service;
 use crate::services::watch;
 
 const PUBLISH: &str = "posthorn.v1.GroupService/Publish";
@@ -157,8 +157,6 @@ impl Groups {
         &self,
         request: Request<Streaming<PublishManyRequest>>,
     ) -> Result<Response<Responses<PublishManyResponse>>, Status> {
-        // Each request reserves its place in the channel of responses before it is read.
-        let (answers, answered) = mpsc::channel(self.stream_posts_in_flight_max);
         let stream = PublishStream {
             gateway: self.gateway.clone(),
             caller: caller_of(&request)?,
@@ -166,10 +164,12 @@ impl Groups {
             timeout: self.timeout,
             last: LastRequest::of(&request),
             headers: MessageHeaders::of(&request).map_err(ApiError::from)?,
-            answers,
         };
-        tokio::spawn(stream.run(request.into_inner()));
-        Ok(Response::new(ReceiverStream::new(answered)))
+        let draining = self.gateway.draining().clone();
+        let unread_max = self.stream_posts_in_flight_max;
+        Ok(Response::new(request_streams::serve(request, unread_max, draining, |all| {
+            stream.run(all)
+        })))
     }
 
     async fn publish_batch(
@@ -347,9 +347,7 @@ impl Groups {
             return Err(ApiError::all_cells().into());
         }
         let watch = self.gateway.topics.watch_members(topic).await.map_err(ApiError::from)?;
-        let (responses, responded) = mpsc::channel(watch::RESPONSES_MAX);
-        tokio::spawn(watch::show(self.gateway.clone(), watch, responses));
-        Ok(Response::new(ReceiverStream::new(responded)))
+        Ok(Response::new(watch::show(self.gateway.clone(), watch)))
     }
 
     async fn read_history(

@@ -35,5 +35,3 @@ pub(crate) use grpc_service;
 
 pub(crate) type Call<'call, T> =
     futures_util::future::BoxFuture<'call, Result<tonic::Response<T>, tonic::Status>>;
-/// The responses of a streaming call.
-pub(crate) type Responses<T> = tokio_stream::wrappers::ReceiverStream<Result<T, tonic::Status>>;

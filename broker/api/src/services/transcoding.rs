@@ -88,7 +88,7 @@ impl Responses {
                     }
                 },
                 Some(Err(error)) => self.status = Some(Status::unavailable(error.to_string())),
-                None => self.status = Some(Status::ok("")),
+                None => self.status = Some(Status::internal("the call ended without a status")),
             }
         }
     }

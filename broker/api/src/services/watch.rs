@@ -10,37 +10,36 @@ use posthorn_proto::v1::watch_members_response::News;
 use posthorn_proto::v1::{Member as WireMember, MemberList, WatchMembersResponse};
 use posthorn_types::message::member_view::{Member, MemberEvent, batch_size};
 use tokio::sync::mpsc;
-use tonic::Status;
 
+use crate::calls::responses::{self, Responses};
 use crate::checks::grpc_status::ApiError;
 
 /// Responses on their way to the caller. At this limit, further changes are queued in the watch.
-pub(super) const RESPONSES_MAX: usize = 16;
+const RESPONSES_MAX: usize = 16;
 /// Members in one response, if they are small.
 const MEMBERS_MAX: usize = 1000;
 /// How long a caller may leave responses unread before the stream is closed.
 const UNREAD_TIME_MAX: Duration = Duration::from_secs(60);
-/// How long to wait for a slow caller, to send it the final status.
-const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-
-type Responses = mpsc::Sender<Result<WatchMembersResponse, Status>>;
 
 /// Ends when the caller disconnects or this node shuts down.
-pub(super) async fn show(gateway: Arc<Gateway>, mut watch: MemberWatch, responses: Responses) {
-    let error = tokio::select! {
-        error = pass_on(&mut watch, &responses, gateway.cells.others()) => error,
-        () = responses.closed() => return,
-        () = gateway.draining().leaving() => ApiError::draining(),
-    };
-    let status = responses.send(Err(error.into()));
-    // A caller that does not read must not delay the node's shutdown.
-    let _ = tokio::time::timeout(FINAL_STATUS_TIMEOUT, status).await;
+pub(super) fn show(
+    gateway: Arc<Gateway>,
+    mut watch: MemberWatch,
+) -> Responses<WatchMembersResponse> {
+    let (sender, queue) = mpsc::channel(RESPONSES_MAX);
+    responses::of_task(queue, async move {
+        tokio::select! {
+            error = pass_on(&mut watch, &sender, gateway.cells.others()) => Err(error.into()),
+            () = sender.closed() => Ok(()),
+            () = gateway.draining().leaving() => Err(ApiError::draining().into()),
+        }
+    })
 }
 
 /// Returns the error that ends the stream.
 async fn pass_on(
     watch: &mut MemberWatch,
-    responses: &Responses,
+    responses: &mpsc::Sender<WatchMembersResponse>,
     unreached_cells: Option<u32>,
 ) -> ApiError {
     loop {
@@ -52,7 +51,7 @@ async fn pass_on(
             Err(Unread) => return ApiError::unread(),
         };
         for news in news {
-            let response = responses.send(Ok(WatchMembersResponse { news: Some(news) }));
+            let response = responses.send(WatchMembersResponse { news: Some(news) });
             // The stream also ends if the caller has disconnected.
             if !matches!(tokio::time::timeout(UNREAD_TIME_MAX, response).await, Ok(Ok(()))) {
                 return ApiError::unread();

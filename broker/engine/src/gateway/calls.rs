@@ -3,8 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use posthorn_api_gateway::address::Target;
+use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason};
 use posthorn_auth::scope::Scope;
 use posthorn_auth::throttle::{Sender, Throttled};
+use posthorn_base::clock::epoch_ms;
 use posthorn_cluster::listing::Page;
 use posthorn_cluster::placement::{self, Located};
 use posthorn_config::node::EdgeSettings;
@@ -18,6 +21,7 @@ use posthorn_types::connection::CloseFrame;
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::limits::call_memory::CallMemory;
 use posthorn_types::message::command::{Change, Command, ConnectionRequest, PermissionCommand};
 use posthorn_types::message::outcome::{
     Answered, CommandResult, DeliverError, Details, Outcome, Reached,
@@ -29,6 +33,7 @@ use crate::cells::{Cells, RemoteConnection};
 use crate::delivery::driver::label;
 use crate::delivery::listing::{Listings, Wanted};
 use crate::delivery::{Delivery, later};
+use crate::gateway::post_windows::{Claim, Destination, PostWindows, Room};
 use crate::services::{CurrentStages, Services};
 use crate::sessions::tail::{NoTail, TAILS_MAX, Tail};
 
@@ -52,6 +57,8 @@ pub struct Calls {
     cells: Arc<Cells>,
     /// With `edge.balance`, moves are routine, so backends should not notice them.
     awaits_moves: bool,
+    pub memory: Arc<CallMemory>,
+    windows: PostWindows,
     listings: Listings,
     /// For `tail` observers of this node's connections.
     tail_permits: Arc<Semaphore>,
@@ -71,6 +78,8 @@ impl Calls {
             delivery: delivery.clone(),
             cells: cells.clone(),
             awaits_moves: edge.balance.is_some(),
+            memory: Arc::default(),
+            windows: PostWindows::default(),
             listings: Listings::new(services.consensus.clone()),
             tail_permits: Arc::new(Semaphore::new(TAILS_MAX)),
         }
@@ -81,6 +90,22 @@ impl Calls {
         let stages = self.stages.load();
         let Some(account) = stages.account() else { return Ok(()) };
         account.take(Instant::now(), Sender { client: Some(sender_id(&caller.name())), api: None })
+    }
+
+    /// Shows operators why a call is rejected as busy, and returns its error.
+    pub fn on_busy(&self, cause: &str) -> DeliverError {
+        self.metrics.callers.busy.increment(1);
+        let kind = FailureKind {
+            api: Arc::default(),
+            stage: Arc::default(),
+            route: None,
+            integration: None,
+            reason: FailureReason::QueueFull,
+        };
+        let request =
+            FailedRequest { at_ms: epoch_ms(), error: cause.into(), ..Default::default() };
+        self.stages.load().failures.lock().record(kind, request);
+        DeliverError::BUSY
     }
 
     /// Sends a message to a client, and waits for the outcome.
@@ -97,26 +122,66 @@ impl Calls {
         answered.map(|_| ())
     }
 
-    /// Sends a message to a client, and calls `respond` with the outcome. Messages are delivered in the order of the
-    /// calls.
-    pub fn post_then(
+    /// Sends a message to a client once its destination has room, and calls `respond` with the
+    /// outcome. The timeout begins then, and a later message cannot overtake it.
+    pub async fn post_then(
         &self,
         id: ConnectionId,
         scope: Scope,
         post: Post,
-        deadline: Instant,
+        timeout: Duration,
         respond: impl FnOnce(Outcome) + Send + 'static,
     ) {
+        let room = match self.claim(id, &scope, &post) {
+            Some(claim) => Some(claim.take().await),
+            None => None,
+        };
         let request = ConnectionRequest { connection: id, command: Command::Post(post) };
         let metrics = self.metrics.clone();
         let responder: Responder = Box::new(move |answered| {
+            drop(room);
             metrics.posts.outcomes.at(label(&answered)).increment(1);
             respond(answered.map(|_| ()));
         });
-        self.send_then(request, scope, deadline, responder);
+        self.send_then(request, scope, Instant::now() + timeout, responder);
     }
 
-    /// The same for any command. It is not counted as a post.
+    /// None for a client of this node, whose queue takes or rejects the post at once.
+    fn claim(&self, id: ConnectionId, scope: &Scope, post: &Post) -> Option<Claim> {
+        let destination = match self.cells.remote(id) {
+            Some(remote) => Destination::Cell(remote.cell()),
+            None => match self.delivery.posts.find(id, scope) {
+                Location::Here(_) => return None,
+                Location::At { owner, .. } | Location::Moving { owner, .. } => {
+                    Destination::Node(owner.node)
+                }
+                Location::Foreign | Location::Nowhere => Destination::Unknown,
+            },
+        };
+        Some(self.windows.claim(destination, post))
+    }
+
+    /// Waits for at most half of the time that is left. So the caller still learns that nothing
+    /// was sent, and a post that is sent has time for its answer.
+    async fn room_for(
+        &self,
+        request: &ConnectionRequest,
+        scope: &Scope,
+        deadline: Instant,
+    ) -> Result<Option<Room>, DeliverError> {
+        let claim = |post| self.claim(request.connection, scope, post);
+        let Some(claim) = request.command.post().and_then(claim) else { return Ok(None) };
+        let mut room = claim.take_now();
+        if room.is_none() && !self.memory.is_short() {
+            let wait_max = deadline.saturating_duration_since(Instant::now()) / 2;
+            // Boxed, so that the futures of other posts stay small.
+            room = Box::pin(tokio::time::timeout(wait_max, claim.take())).await.ok();
+        }
+        let cause = "too many posts of backends are waiting for one node or cell";
+        room.map(Some).ok_or_else(|| self.on_busy(cause))
+    }
+
+    /// Sends any command at once, and calls `responder` with the outcome. It is not counted as a post.
     pub fn send_then(
         &self,
         request: ConnectionRequest,
@@ -126,7 +191,7 @@ impl Calls {
     ) {
         if request.command.post().is_some_and(|post| post.progress != Progress::Accepted) {
             // The owner answers after the client has, which may never happen.
-            let asked = self.ask_once(request, scope, deadline);
+            let asked = self.ask_once(request, scope, deadline, None);
             tokio::spawn(async move { responder(asked.await) });
         } else {
             self.send(request, scope, deadline, responder);
@@ -166,11 +231,12 @@ impl Calls {
         matches!(self.delivery.posts.find(id, scope), Location::Foreign)
     }
 
-    /// The API of a connection, if this node's replica has it already.
-    pub fn api_of(&self, id: ConnectionId) -> Option<Arc<str>> {
+    /// The stage of a connection, if this node's replica has it already.
+    pub fn stage_of(&self, id: ConnectionId) -> Option<Target> {
         let context =
             self.consensus.replica().read(|directory| Some(directory.entry(id)?.context()))?;
-        ConnectionInfo::peek_stage(&context).map(|(api, _)| api.into())
+        let (api, stage) = ConnectionInfo::peek_stage(&context)?;
+        Some(Target { api: api.into(), stage: stage.into() })
     }
 
     pub async fn close(
@@ -246,11 +312,13 @@ impl Calls {
     async fn ask(&self, request: ConnectionRequest, scope: Scope, deadline: Instant) -> Answered {
         // Another cell may have `edge.balance`.
         if !self.awaits_moves && self.cells.remote(request.connection).is_none() {
-            return self.ask_once(request, scope, deadline).await;
+            let room = self.room_for(&request, &scope, deadline).await?;
+            return self.ask_once(request, scope, deadline, room).await;
         }
         let (until, mut pause) = (deadline.min(Instant::now() + MOVE_MAX), FIRST_PAUSE);
         loop {
-            match self.ask_once(request.clone(), scope.clone(), deadline).await {
+            let room = self.room_for(&request, &scope, deadline).await?;
+            match self.ask_once(request.clone(), scope.clone(), deadline, room).await {
                 // Older nodes report a move as `FENCED`. Leave the last attempt as much time as its pause.
                 Err(
                     DeliverError::MOVED | DeliverError::OWNER_UNREACHABLE | DeliverError::FENCED,
@@ -268,10 +336,15 @@ impl Calls {
         request: ConnectionRequest,
         scope: Scope,
         deadline: Instant,
+        room: Option<Room>,
     ) -> impl Future<Output = Answered> + Send + use<> {
         let (connection, delivery) = (request.connection, self.delivery.clone());
         let (sender, mut answered) = oneshot::channel();
-        self.send(request, scope, deadline, Box::new(|answer| drop(sender.send(answer))));
+        let responder = Box::new(|answer| {
+            drop(room);
+            drop(sender.send(answer));
+        });
+        self.send(request, scope, deadline, responder);
         async move {
             if let Ok(answer) = tokio::time::timeout_at(deadline.into(), &mut answered).await {
                 return answer.unwrap_or(Err(DeliverError::Unknown));

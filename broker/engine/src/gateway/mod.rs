@@ -7,6 +7,7 @@ pub mod clients;
 mod cut_off;
 pub mod handshakes;
 mod peers;
+mod post_windows;
 pub mod returning;
 mod topics;
 
@@ -225,14 +226,6 @@ impl Gateway {
         self.stages.load_full()
     }
 
-    /// Whether a backend's path may mean a deployed stage that this node does not serve now.
-    pub fn may_lack_stage(&self, host: &str, path: &str) -> bool {
-        let stages = self.stages();
-        let meant = stages.addresses.for_backend(host, path);
-        meant.iter().any(|own| stages.deployed.slot(&own.api, &own.stage).is_some())
-            || self.handshakes.may_be_deployed(host, path, None)
-    }
-
     /// Replaces all stages, including those of open connections.
     pub fn set_stages(&self, stages: Stages) {
         self.topics.serve(&Arc::new(stages));
@@ -244,9 +237,10 @@ impl Gateway {
         self.delivery.connections()
     }
 
-    /// Updates the gauge of bytes in outbound queues.
+    /// Updates the gauges of bytes in outbound queues, and in the calls that fill them.
     pub fn measure_outboxes(&self) {
         self.metrics().edge.outbox_bytes.set(self.delivery.budget.bytes() as f64);
+        self.metrics().callers.bytes.set(self.calls.memory.bytes() as f64);
     }
 
     /// Calls `$disconnect` for connections that have ended. Never returns.

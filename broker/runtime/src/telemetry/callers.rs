@@ -1,8 +1,9 @@
 //! Metrics of the callers of the API.
 
-use metrics::Counter;
+use metrics::{Counter, Gauge};
 
 use crate::telemetry::metric_registry::{ByLabel, Registry, label};
+use crate::telemetry::metrics::ConnectionRefused;
 
 pub(super) const CALLS_REJECTED: &str = "posthorn_api_calls_rejected_total";
 
@@ -11,6 +12,16 @@ pub struct CallerMetrics {
     pub rejected: ByLabel<RejectionCause, Counter>,
     pub revoked: ByLabel<RevocationCause, Counter>,
     pub bans_rejected: Counter,
+    pub busy: Counter,
+    pub bytes: Gauge,
+}
+
+/// One HTTP listener.
+#[derive(Clone)]
+pub struct ListenerMetrics {
+    pub connections: Gauge,
+    pub refused: ByLabel<ConnectionRefused, Counter>,
+    pub idle_closed: Counter,
 }
 
 label! {
@@ -38,6 +49,16 @@ impl CallerMetrics {
                 "posthorn_bans_rejected_total",
                 "Revocations and blocks that have failed because their API has too many bans.",
             ),
+            busy: registry.counter(
+                "posthorn_api_calls_busy_total",
+                "Calls that got `BUSY` or 503 because this node had no memory left for calls, or \
+                 because a post waited in vain behind earlier ones for the same node.",
+            ),
+            bytes: registry.gauge(
+                "posthorn_api_call_bytes",
+                "Memory of the backends' calls in progress, beyond 64 KiB for each connection. \
+                 The limit is 192 MiB.",
+            ),
             rejected: ByLabel::new(
                 |cause| metrics::counter!(CALLS_REJECTED, "api" => "", "stage" => "", "cause" => cause),
             ),
@@ -47,6 +68,43 @@ impl CallerMetrics {
                 "Streams and other open calls that this node has ended, because their caller's \
                  credential is no longer accepted, or because it has lost a permission.",
             ),
+        }
+    }
+}
+
+impl ListenerMetrics {
+    pub(super) fn of_api(registry: &mut Registry) -> ListenerMetrics {
+        ListenerMetrics {
+            connections: registry
+                .gauge("posthorn_api_connections", "Connections to the API open at this node."),
+            refused: registry.counters(
+                "posthorn_api_connections_refused_total",
+                "cause",
+                "Connections to the API closed before a caller authenticated: `full` were \
+                 rejected because busy callers held all slots; `displaced` made room \
+                 for a newer connection; `unauthenticated` were open for too long.",
+            ),
+            idle_closed: registry.counter(
+                "posthorn_api_idle_connections_closed_total",
+                "Idle connections of authenticated callers that made room for newer ones.",
+            ),
+        }
+    }
+
+    pub(super) fn of_admin(registry: &mut Registry) -> ListenerMetrics {
+        ListenerMetrics {
+            connections: registry.gauge(
+                "posthorn_admin_connections",
+                "Connections to the admin listener open at this node.",
+            ),
+            refused: registry.counters(
+                "posthorn_admin_connections_refused_total",
+                "cause",
+                "Connections to the admin listener that this node closed: `displaced` made room \
+                 for a newer connection; `unauthenticated` were open for too long, which is \
+                 harmless because Prometheus reconnects.",
+            ),
+            idle_closed: Counter::noop(),
         }
     }
 }

@@ -5,7 +5,7 @@ use posthorn_types::connection::CloseCause;
 
 use crate::telemetry::access_log::AccessLogs;
 use crate::telemetry::apis;
-use crate::telemetry::callers::CallerMetrics;
+use crate::telemetry::callers::{CallerMetrics, ListenerMetrics};
 use crate::telemetry::fabric::FabricMetrics;
 use crate::telemetry::load::LoadMetrics;
 use crate::telemetry::log_limit;
@@ -53,13 +53,6 @@ pub struct EdgeMetrics {
     pub protected: Gauge,
     pub unprotected: Gauge,
     pub taken_over: Counter,
-}
-
-/// One HTTP listener.
-#[derive(Clone)]
-pub struct ListenerMetrics {
-    pub connections: Gauge,
-    pub refused: ByLabel<ConnectionRefused, Counter>,
 }
 
 pub struct IntegrationMetrics {
@@ -356,38 +349,6 @@ impl EdgeMetrics {
             taken_over: registry.counter(
                 "posthorn_connections_taken_over_total",
                 "Connections that this node has taken over from another node.",
-            ),
-        }
-    }
-}
-
-impl ListenerMetrics {
-    fn of_api(registry: &mut Registry) -> ListenerMetrics {
-        ListenerMetrics {
-            connections: registry
-                .gauge("posthorn_api_connections", "Connections to the API open at this node."),
-            refused: registry.counters(
-                "posthorn_api_connections_refused_total",
-                "cause",
-                "Connections to the API closed before a caller authenticated: `full` were \
-                 rejected because authenticated callers held all slots; `displaced` made room \
-                 for a newer connection; `unauthenticated` were open for too long.",
-            ),
-        }
-    }
-
-    fn of_admin(registry: &mut Registry) -> ListenerMetrics {
-        ListenerMetrics {
-            connections: registry.gauge(
-                "posthorn_admin_connections",
-                "Connections to the admin listener open at this node.",
-            ),
-            refused: registry.counters(
-                "posthorn_admin_connections_refused_total",
-                "cause",
-                "Connections to the admin listener that this node closed: `displaced` made room \
-                 for a newer connection; `unauthenticated` were open for too long, which is \
-                 harmless because Prometheus reconnects.",
             ),
         }
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody as _};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use posthorn_types::connection::message::compact;
 use tokio::sync::Semaphore;
 
 use crate::services::management::answer::Refusal;
@@ -54,7 +55,7 @@ impl Bodies {
         }
         let mut limited = Limited::new(&mut body, self.bytes_max);
         match (&mut limited).collect().await {
-            Ok(collected) => Ok(collected.to_bytes()),
+            Ok(collected) => Ok(compact(collected.to_bytes())),
             Err(error) if error.is::<LengthLimitError>() => {
                 drop_some(&mut body).await;
                 Err(Refusal::TooLarge)

@@ -1,7 +1,9 @@
 //! Shares scarce resources between clients.
 
+pub mod call_memory;
 pub mod fair_share;
 pub mod key_budget;
 pub mod key_table;
+pub mod receive_window;
 pub mod slots;
 pub mod topic_sizes;

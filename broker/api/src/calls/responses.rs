@@ -1,0 +1,46 @@
+//! The responses of a streaming call.
+//!
+//! Invariant: a stream ends with OK only if its task has returned `Ok`. The final status needs no
+//! place in the queue, so it follows the last response however late the caller reads.
+
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
+use posthorn_base::probed::probed;
+use tokio::sync::mpsc::Receiver;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+pub(crate) type Responses<T> = BoxStream<'static, Result<T, Status>>;
+
+/// Runs the task that sends to `queue`. Its result follows once all senders are dropped.
+pub(crate) fn of_task<T: Send + 'static>(
+    queue: Receiver<T>,
+    task: impl Future<Output = Result<(), Status>> + Send + 'static,
+) -> Responses<T> {
+    let error = stream::once(tokio::spawn(probed(task))).filter_map(|ended| {
+        let ended = ended.unwrap_or_else(|_| Err(Status::internal("the stream's task has failed")));
+        std::future::ready(ended.err().map(Err))
+    });
+    ReceiverStream::new(queue).map(Ok).chain(error).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failure_follows_the_responses_although_their_queue_is_full() {
+        for code in [Code::Unavailable, Code::Internal] {
+            let (sender, queue) = tokio::sync::mpsc::channel(1);
+            let responses = of_task(queue, async move {
+                sender.try_send(7).unwrap();
+                assert_ne!(code, Code::Internal, "this task panics");
+                Err(Status::new(code, ""))
+            });
+            let all: Vec<_> = responses.map(|own| own.map_err(|own| own.code())).collect().await;
+            assert_eq!(all, [Ok(7), Err(code)]);
+        }
+    }
+}

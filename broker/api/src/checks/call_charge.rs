@@ -1,0 +1,81 @@
+//! Charges an authenticated call to the node's memory for calls, and reports one that does not fit.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::http::{Extensions, HeaderMap, header};
+use parking_lot::Mutex;
+use posthorn_engine::gateway::Gateway;
+use posthorn_types::limits::call_memory::{Account, Charge};
+use posthorn_types::message::outcome::DeliverError;
+
+use crate::checks::slot::Slot;
+
+/// The headers, tasks and buffers of a call.
+const CALL_BYTES: usize = 16 * 1024;
+/// The memory may be held by requests that cannot arrive whole, because they share a connection
+/// with the waiting stream. So it must not wait forever.
+const STREAM_WAIT_MAX: Duration = Duration::from_secs(30);
+const STREAM_WAIT_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The memory of one call, which is returned when this is dropped.
+pub(crate) struct CallCharge {
+    gateway: Arc<Gateway>,
+    pub(crate) account: Arc<Account>,
+    _call: Charge,
+    /// For the latest message of a gRPC call.
+    message: Mutex<Option<Charge>>,
+}
+
+impl CallCharge {
+    /// For a call that holds this many bytes more than every call does.
+    pub(crate) fn new(
+        gateway: &Arc<Gateway>,
+        request: &Extensions,
+        bytes: usize,
+    ) -> Result<CallCharge, DeliverError> {
+        let new_account = || gateway.calls.memory.account();
+        let account = match request.get::<Arc<Slot>>() {
+            Some(slot) => slot.account.get_or_init(new_account).clone(),
+            // A connection to the edge has one call at a time.
+            None => new_account(),
+        };
+        let call = account.charge(CALL_BYTES + bytes).ok_or_else(|| reject(gateway))?;
+        Ok(CallCharge { gateway: gateway.clone(), account, _call: call, message: Mutex::default() })
+    }
+
+    /// Charges for a message before it is read. Only a stream waits for the memory.
+    pub(crate) async fn on_message(
+        &self,
+        bytes: usize,
+        is_stream: bool,
+    ) -> Result<(), DeliverError> {
+        let mut since = None;
+        loop {
+            if let Some(charge) = self.account.charge(bytes) {
+                *self.message.lock() = Some(charge);
+                return Ok(());
+            }
+            if !is_stream || since.get_or_insert_with(Instant::now).elapsed() >= STREAM_WAIT_MAX {
+                return Err(reject(&self.gateway));
+            }
+            tokio::time::sleep(STREAM_WAIT_INTERVAL).await;
+        }
+    }
+
+    /// A stream has passed its message on to a queue with its own limit.
+    pub(crate) fn on_message_passed(&self) {
+        *self.message.lock() = None;
+    }
+}
+
+/// The most that a body with these headers can hold, once it is decoded.
+pub(crate) fn announced_bytes(headers: &HeaderMap, bytes_max: usize) -> usize {
+    let is_plain = !headers.contains_key(header::CONTENT_ENCODING);
+    let length = headers.get(header::CONTENT_LENGTH).filter(|_| is_plain);
+    length.and_then(|length| length.to_str().ok()?.parse().ok()).unwrap_or(bytes_max).min(bytes_max)
+}
+
+fn reject(gateway: &Gateway) -> DeliverError {
+    gateway.calls.on_busy("the calls of backends use up the memory that this node has for them")
+}

@@ -1,0 +1,63 @@
+//! Serves a connection of HTTP/1.1.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{HeaderValue, header};
+use axum::response::Response;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt as _, TryFutureExt as _};
+use hyper::body::Incoming;
+use hyper::server::conn::http1::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+
+use crate::listeners::peer::{HEADER_BYTES_MAX, Peer};
+use crate::listeners::wire::Wire;
+
+/// Maximum time from a response to the end of the next request's headers. Load balancers reuse a
+/// connection for up to 600 s, and answer 502 if the server closes it first.
+pub const IDLE_MAX: Duration = Duration::from_secs(620);
+/// How long a connection that must close waits for a request, whose response can announce that.
+pub(super) const LAST_REQUEST_WAIT: Duration = Duration::from_millis(250);
+
+/// Returns whether a response has announced the close.
+pub(super) async fn serve(wire: Wire<'_>, peer: &Peer<'_>) -> hyper::Result<bool> {
+    let is_announced = AtomicBool::new(false);
+    let on_response = |mut response: Response| {
+        peer.slot.on_calls_ended();
+        if peer.slot.is_for_one_call() || peer.closing.is_cancelled() {
+            is_announced.store(true, Ordering::Relaxed);
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    };
+    let service = service_fn(|request: Request<Incoming>| {
+        peer.respond(request.map(Body::new)).map_ok(on_response)
+    });
+    let control = wire.control;
+    let connection = Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(IDLE_MAX)
+        .max_buf_size(HEADER_BYTES_MAX as usize)
+        .serve_connection(TokioIo::new(wire), service);
+    let mut connection = pin!(connection);
+    // The set polls its future only when that is woken, instead of with each request.
+    let mut closing = FuturesUnordered::from_iter([async {
+        peer.closing.cancelled().await;
+        tokio::time::sleep(LAST_REQUEST_WAIT).await;
+    }]);
+    let served = poll_fn(|context| {
+        if !closing.is_empty() && closing.poll_next_unpin(context).is_ready() {
+            connection.as_mut().graceful_shutdown();
+        }
+        control.begin_turn(peer.slot.is_authenticated());
+        connection.as_mut().poll(context)
+    });
+    served.await?;
+    Ok(is_announced.load(Ordering::Relaxed))
+}

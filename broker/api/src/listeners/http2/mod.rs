@@ -1,0 +1,177 @@
+//! Serves a connection of HTTP/2.
+//!
+//! It uses h2 without hyper, which can neither change a window nor hold bytes outside h2's
+//! buffers. Both are needed to slow a stream down within a limit of memory.
+//!
+//! A close takes two steps. First a GOAWAY asks the caller to move, while the node still accepts
+//! the calls that cross it. Only when these have ended does h2 begin its own shutdown. That one
+//! ignores a late call, but takes its `WINDOW_UPDATE` for an error of the whole connection.
+
+mod request_body;
+mod response;
+pub(super) mod window;
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use h2::server::{Builder, Connection};
+use h2::{Ping, PingPong, Reason};
+use posthorn_base::batch;
+use posthorn_engine::cells::wire::WINDOW_BYTES;
+use posthorn_types::limits::receive_window::STREAM_BYTES;
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::listeners::http2::request_body::Collector;
+use crate::listeners::http2::window::Window;
+use crate::listeners::peer::{HEADER_BYTES_MAX, Peer};
+use crate::listeners::wire::{Control, RESETS_MAX, Wire};
+
+/// The first bytes of a caller (RFC 9113 section 3.4).
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// Maximum number of concurrent streams of one connection.
+const STREAMS_MAX: u32 = 1024;
+/// A stream takes no further response while it has this many unsent bytes.
+const UNSENT_BYTES_MAX: usize = 16 * 1024;
+/// A caller that is silent for one interval gets a Ping, and after another one it is gone.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
+
+struct Server<'a> {
+    connection: Connection<Wire<'a>, Bytes>,
+    control: &'a Control,
+    peer: &'a Peer<'a>,
+    window: Window,
+    collectors: FuturesUnordered<Collector>,
+    pings: Pings,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy)]
+enum Phase {
+    Open,
+    /// The first GOAWAY is on its way, and a Ping will follow it.
+    Notifying,
+    /// Until the Ping is answered and the calls have ended.
+    Finishing,
+    Closing,
+}
+
+struct Pings {
+    sender: PingPong,
+    is_unanswered: bool,
+    timer: Pin<Box<Sleep>>,
+    was_silent: bool,
+}
+
+pub(super) async fn serve<'a>(
+    wire: Wire<'a>,
+    peer: &'a Peer<'a>,
+    window: Window,
+) -> Result<(), h2::Error> {
+    let control = wire.control;
+    // Other cells send batches over long distances, in one stream.
+    let stream_bytes = if peer.is_link { WINDOW_BYTES } else { STREAM_BYTES };
+    let handshake = Builder::new()
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(RESETS_MAX)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_send_buffer_size(UNSENT_BYTES_MAX)
+        .initial_window_size(stream_bytes)
+        // h2 holds only the frames of one turn. Its own limit also counts those of ended calls.
+        .data_frame_budget(usize::MAX)
+        .handshake(wire);
+    let mut connection = handshake.await?;
+    let pings = Pings {
+        sender: connection.ping_pong().ok_or(Reason::INTERNAL_ERROR)?,
+        is_unanswered: false,
+        timer: Box::pin(sleep(KEEPALIVE_INTERVAL)),
+        was_silent: false,
+    };
+    let collectors = FuturesUnordered::new();
+    let mut server =
+        Server { connection, control, peer, window, collectors, pings, phase: Phase::Open };
+    // The set polls its future only when that is woken, instead of with each request.
+    let mut closing = FuturesUnordered::from_iter([peer.closing.cancelled()]);
+    let served = poll_fn(|context| {
+        if !closing.is_empty() && closing.poll_next_unpin(context).is_ready() {
+            control.give_notice();
+            server.phase = Phase::Notifying;
+        }
+        server.take_turn(context)
+    });
+    served.await
+}
+
+impl Server<'_> {
+    fn take_turn(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        self.control.begin_turn(self.peer.slot.is_authenticated());
+        self.resize_window();
+        while let Poll::Ready(accepted) = self.connection.poll_accept(context) {
+            let Some((request, reply)) = accepted.transpose()? else { return Poll::Ready(Ok(())) };
+            let (request, collector) = request_body::receive(request, self.window.unread());
+            self.collectors.extend(collector);
+            batch::spawn(response::send(self.peer.respond(request), reply).map(drop));
+        }
+        while let Poll::Ready(Some(())) = self.collectors.poll_next_unpin(context) {}
+        self.resize_window();
+        self.pings.keep_alive(context, self.control)?;
+        let has_calls = self.connection.has_streams();
+        if !has_calls {
+            self.peer.slot.on_calls_ended();
+        }
+        match self.phase {
+            Phase::Notifying if !self.control.is_notice_pending() && !self.pings.is_unanswered => {
+                self.pings.send(context)?;
+                self.phase = Phase::Finishing;
+            }
+            Phase::Finishing if !has_calls && !self.pings.is_unanswered => {
+                self.connection.graceful_shutdown();
+                self.phase = Phase::Closing;
+                context.waker().wake_by_ref();
+            }
+            Phase::Open | Phase::Notifying | Phase::Finishing | Phase::Closing => (),
+        }
+        Poll::Pending
+    }
+
+    fn resize_window(&mut self) {
+        if let Some(bytes) = self.window.resize(self.peer) {
+            self.connection.set_target_window_size(bytes);
+        }
+    }
+}
+
+impl Pings {
+    /// Fails if the caller is gone.
+    fn keep_alive(
+        &mut self,
+        context: &mut Context<'_>,
+        control: &Control,
+    ) -> Result<(), h2::Error> {
+        if self.is_unanswered && self.sender.poll_pong(context)?.is_ready() {
+            self.is_unanswered = false;
+        }
+        while self.timer.poll_unpin(context).is_ready() {
+            self.timer.as_mut().reset(Instant::now() + KEEPALIVE_INTERVAL);
+            let is_silent = !control.take_has_read();
+            if is_silent && self.was_silent {
+                return Err(Reason::CANCEL.into());
+            }
+            self.was_silent = is_silent;
+            if is_silent && !self.is_unanswered {
+                self.send(context)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, context: &Context<'_>) -> Result<(), h2::Error> {
+        self.is_unanswered = true;
+        context.waker().wake_by_ref();
+        self.sender.send_ping(Ping::opaque())
+    }
+}

@@ -1,0 +1,166 @@
+//! Holds the unread bytes of a request.
+//!
+//! In h2, each frame takes some hundred bytes and keeps a whole read buffer alive. Many libraries
+//! send a frame for each small message. So the connection's task copies frames out as they arrive,
+//! while the stream's window opens only when the call takes the bytes.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker};
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header;
+use bytes::Bytes;
+use h2::{Reason, RecvStream};
+use hyper::body::{Frame, SizeHint};
+use parking_lot::Mutex;
+
+use crate::listeners::http2::window::Unread;
+
+/// Smaller frames are joined up to this size.
+const CHUNK_BYTES: usize = 8 * 1024;
+
+/// Copies the frames of one request, until it ends or its call drops the body.
+pub(super) struct Collector(Weak<Mutex<Buffer>>);
+
+struct RequestBody {
+    buffer: Arc<Mutex<Buffer>>,
+    /// The rest of `Content-Length`, which h2 enforces.
+    announced: Option<u64>,
+}
+
+struct Buffer {
+    stream: RecvStream,
+    /// Limited by the stream's window.
+    chunks: VecDeque<Vec<u8>>,
+    unread: Arc<Unread>,
+    end: Option<Result<(), Reason>>,
+    reader: Waker,
+    collector: Waker,
+}
+
+/// There is no collector if the whole request has arrived.
+pub(super) fn receive(
+    request: Request<RecvStream>,
+    unread: Arc<Unread>,
+) -> (Request, Option<Collector>) {
+    let (head, stream) = request.into_parts();
+    let announced = head.headers.get(header::CONTENT_LENGTH);
+    let announced = announced.and_then(|length| length.to_str().ok()?.parse().ok());
+    let mut buffer = Buffer {
+        stream,
+        chunks: VecDeque::new(),
+        unread,
+        end: None,
+        reader: Waker::noop().clone(),
+        collector: Waker::noop().clone(),
+    };
+    let is_arriving = buffer.collect(&mut Context::from_waker(Waker::noop())).is_pending();
+    let buffer = Arc::new(Mutex::new(buffer));
+    let collector = is_arriving.then(|| Collector(Arc::downgrade(&buffer)));
+    (Request::from_parts(head, Body::new(RequestBody { buffer, announced })), collector)
+}
+
+impl Buffer {
+    fn collect(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        while self.end.is_none() {
+            match std::task::ready!(self.stream.poll_data(context)) {
+                Some(Ok(data)) => self.push(&data),
+                Some(Err(error)) => self.end = Some(Err(error.reason().unwrap_or(Reason::CANCEL))),
+                None => self.end = Some(Ok(())),
+            }
+        }
+        Poll::Ready(())
+    }
+
+    fn push(&mut self, data: &[u8]) {
+        self.unread.add(data.len());
+        match self.chunks.back_mut() {
+            _ if data.is_empty() => (),
+            Some(last) if last.len() + data.len() <= CHUNK_BYTES => last.extend_from_slice(data),
+            Some(last) => {
+                last.shrink_to_fit();
+                self.chunks.push_back(data.to_vec());
+            }
+            None => self.chunks.push_back(data.to_vec()),
+        }
+    }
+
+    fn wake_reader(&mut self) {
+        std::mem::replace(&mut self.reader, Waker::noop().clone()).wake();
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        let bytes = self.chunks.iter().map(Vec::len).sum();
+        if bytes > 0 {
+            self.unread.remove(bytes);
+            // It fails only if h2 has released them already.
+            let _ = self.stream.flow_control().release_capacity(bytes);
+        }
+        if self.end.is_none() {
+            self.collector.wake_by_ref();
+        }
+    }
+}
+
+impl Future for Collector {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let Some(buffer) = self.0.upgrade() else { return Poll::Ready(()) };
+        let mut buffer = buffer.lock();
+        buffer.collector.clone_from(context.waker());
+        let collected = buffer.collect(context);
+        buffer.wake_reader();
+        collected
+    }
+}
+
+impl Drop for Collector {
+    /// The connection has ended, unless the request has.
+    fn drop(&mut self) {
+        if let Some(buffer) = self.0.upgrade() {
+            let mut buffer = buffer.lock();
+            buffer.end.get_or_insert(Err(Reason::CANCEL));
+            buffer.wake_reader();
+        }
+    }
+}
+
+impl hyper::body::Body for RequestBody {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        let RequestBody { buffer, announced } = self.get_mut();
+        let mut buffer = buffer.lock();
+        if let Some(chunk) = buffer.chunks.pop_front() {
+            buffer.unread.remove(chunk.len());
+            // It fails only if h2 has released them already.
+            let _ = buffer.stream.flow_control().release_capacity(chunk.len());
+            *announced = announced.map(|bytes| bytes.saturating_sub(chunk.len() as u64));
+            return Poll::Ready(Some(Ok(Frame::data(chunk.into()))));
+        }
+        let Some(end) = buffer.end else {
+            buffer.reader.clone_from(context.waker());
+            return Poll::Pending;
+        };
+        Poll::Ready(end.err().map(|reason| Err(reason.into())))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let buffer = self.buffer.lock();
+        buffer.chunks.is_empty() && buffer.end == Some(Ok(()))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.announced.map(SizeHint::with_exact).unwrap_or_default()
+    }
+}

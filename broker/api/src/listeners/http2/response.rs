@@ -1,0 +1,71 @@
+//! Sends the response to a request of HTTP/2, as fast as the caller reads it.
+
+use std::future::poll_fn;
+use std::time::SystemTime;
+
+use axum::body::{Body, HttpBody as _};
+use axum::http::{HeaderValue, Response, header};
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{Reason, SendStream};
+use http_body_util::BodyExt as _;
+
+use crate::listeners::dispatcher::Responding;
+
+/// Fails, and drops the call, once the caller has cancelled it or the connection has ended.
+pub(super) async fn send(
+    responding: Responding,
+    mut reply: SendResponse<Bytes>,
+) -> Result<(), h2::Error> {
+    let Ok(response) = tokio::select! {
+        biased;
+        response = responding => response,
+        reason = poll_fn(|context| reply.poll_reset(context)) => return Err(reason?.into()),
+    };
+    let (mut head, body) = response.into_parts();
+    // Only HTTP/1.1 allows it.
+    head.headers.remove(header::CONNECTION);
+    if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())) {
+        head.headers.insert(header::DATE, date);
+    }
+    let is_empty = body.is_end_stream();
+    if let Some(length) = body.size_hint().exact().filter(|_| !is_empty) {
+        head.headers.entry(header::CONTENT_LENGTH).or_insert_with(|| length.into());
+    }
+    let stream = reply.send_response(Response::from_parts(head, ()), is_empty)?;
+    if is_empty { Ok(()) } else { send_body(body, stream).await }
+}
+
+async fn send_body(mut body: Body, mut stream: SendStream<Bytes>) -> Result<(), h2::Error> {
+    loop {
+        let frame = tokio::select! {
+            biased;
+            frame = body.frame() => frame,
+            reason = poll_fn(|context| stream.poll_reset(context)) => return Err(reason?.into()),
+        };
+        let data = match frame.map(|frame| frame.map(|frame| frame.into_data())) {
+            Some(Ok(Ok(data))) => data,
+            Some(Ok(Err(last))) => {
+                return stream.send_trailers(last.into_trailers().unwrap_or_default());
+            }
+            Some(Err(_)) => {
+                stream.send_reset(Reason::INTERNAL_ERROR);
+                return Err(Reason::INTERNAL_ERROR.into());
+            }
+            None => return stream.send_data(Bytes::new(), true),
+        };
+        if data.is_empty() {
+            continue;
+        }
+        // h2 buffers whatever it gets. A larger reservation would keep other streams waiting.
+        stream.reserve_capacity(1);
+        while stream.capacity() == 0 {
+            poll_fn(|context| stream.poll_capacity(context)).await.ok_or(Reason::CANCEL)??;
+        }
+        let is_last = body.is_end_stream();
+        stream.send_data(data, is_last)?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Passes the requests of one connection to their handlers, for both versions of HTTP.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use futures_util::{FutureExt as _, TryFutureExt as _};
+use posthorn_routing::auth::callers::Certified;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::codegen::Service as _;
+
+use crate::checks::grpc_status::is_grpc;
+use crate::checks::intake::drop_body;
+use crate::checks::remote::Remote;
+use crate::checks::slot::Slot;
+use crate::listeners::dispatcher::{Dispatcher, Responding};
+
+/// Maximum size of a request's headers.
+pub(super) const HEADER_BYTES_MAX: u32 = 16 * 1024;
+/// How much of a rejected request's body is read.
+const DROPPED_BYTES_MAX: usize = 1024 * 1024;
+
+pub(crate) enum Routes {
+    Api(Arc<Dispatcher>),
+    Admin(Router),
+}
+
+/// The other end of a connection.
+pub(super) struct Peer<'a> {
+    pub(super) routes: &'a Routes,
+    pub(super) remote: Remote,
+    pub(super) certified: Option<Certified>,
+    /// Whether it says that it is another cell.
+    pub(super) is_link: bool,
+    pub(super) slot: &'a Arc<Slot>,
+    /// Cancelled when the connection should close after its calls.
+    pub(super) closing: &'a CancellationToken,
+}
+
+impl Peer<'_> {
+    pub(super) fn respond(&self, mut request: Request) -> Responding {
+        if self.slot.is_refused() {
+            self.closing.cancel();
+            return refuse(request).map(Ok).boxed();
+        }
+        self.slot.on_call();
+        request.extensions_mut().insert(self.remote);
+        request.extensions_mut().insert(self.slot.clone());
+        if let Some(certified) = &self.certified {
+            request.extensions_mut().insert(certified.clone());
+        }
+        match self.routes {
+            Routes::Api(dispatcher) => dispatcher.respond(request),
+            Routes::Admin(router) => {
+                router.clone().call(request).map_ok(without_needless_length).boxed()
+            }
+        }
+    }
+}
+
+/// The response if the listener is full. The request was not processed, so a retry is safe.
+async fn refuse(request: Request) -> Response {
+    let message = "this node has too many connections";
+    if is_grpc(request.headers()) {
+        return Status::unavailable(message).into_http();
+    }
+    drop_body(request.into_body(), DROPPED_BYTES_MAX).await;
+    (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], message).into_response()
+}
+
+/// Removes the `Content-Length` that axum adds to responses without content, which RFC 9110 section
+/// 8.6 forbids.
+pub(super) fn without_needless_length(mut response: Response) -> Response {
+    if response.status() == StatusCode::NO_CONTENT {
+        response.headers_mut().remove(header::CONTENT_LENGTH);
+    }
+    response
+}

@@ -1,0 +1,144 @@
+//! A caller's socket, as the HTTP libraries see it.
+//!
+//! A connection reads in *turns*, and must handle what it has read before the next. The HTTP/2
+//! library reads all waiting frames before it accepts a stream, and closes the connection if too
+//! many of these streams are already reset. After a stall of the node, a socket has one such stream
+//! for each call whose deadline has passed. With turns, their number does not depend on the stall.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+
+const TURN_BYTES: usize = 64 * 1024;
+/// Each frame of a turn takes some hundred bytes in the library, which it never frees.
+const STRANGER_TURN_BYTES: usize = 4 * 1024;
+/// More than the expired calls that fit into one turn: the headers and the reset of a call take
+/// over 32 bytes.
+pub(super) const RESETS_MAX: usize = TURN_BYTES / 32;
+/// A GOAWAY frame without an error, which rejects no stream (RFC 9113 section 6.8).
+const NOTICE: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0];
+
+/// A connection, with or without TLS.
+pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
+
+/// Controls a [`Wire`] that a library owns.
+#[derive(Default)]
+pub(super) struct Control {
+    /// The bytes that may still be read in this turn.
+    left: AtomicUsize,
+    has_read: AtomicBool,
+    wants_notice: AtomicBool,
+}
+
+pub(super) struct Wire<'a> {
+    /// The bytes that were read to find the version of HTTP.
+    first: &'a [u8],
+    socket: &'a mut dyn Socket,
+    pub(super) control: &'a Control,
+    /// The rest of the notice, which must be written before anything else.
+    unwritten: &'static [u8],
+}
+
+impl Control {
+    pub(super) fn begin_turn(&self, is_authenticated: bool) {
+        let bytes = if is_authenticated { TURN_BYTES } else { STRANGER_TURN_BYTES };
+        self.left.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Whether bytes have arrived since the last call.
+    pub(super) fn take_has_read(&self) -> bool {
+        self.has_read.swap(false, Ordering::Relaxed)
+    }
+
+    /// Asks an HTTP/2 caller to begin no more calls. The frame goes out with the library's next
+    /// flush, because all its own frames are complete then.
+    pub(super) fn give_notice(&self) {
+        self.wants_notice.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_notice_pending(&self) -> bool {
+        self.wants_notice.load(Ordering::Relaxed)
+    }
+}
+
+impl<'a> Wire<'a> {
+    pub(super) fn new(first: &'a [u8], socket: &'a mut dyn Socket, control: &'a Control) -> Self {
+        Wire { first, socket, control, unwritten: &[] }
+    }
+
+    fn poll_notice(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.unwritten.is_empty() {
+            match ready!(Pin::new(&mut *self.socket).poll_write(context, self.unwritten))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.unwritten = &self.unwritten[written..],
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncRead for Wire<'_> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if !self.first.is_empty() {
+            return Pin::new(&mut self.first).poll_read(context, buffer);
+        }
+        let control = self.control;
+        let left = control.left.load(Ordering::Relaxed);
+        if left == 0 {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let mut part = (&mut self.socket).take(left as u64);
+        ready!(Pin::new(&mut part).poll_read(context, buffer))?;
+        control.left.store(part.limit() as usize, Ordering::Relaxed);
+        control.has_read.store(true, Ordering::Relaxed);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Wire<'_> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_notice(context))?;
+        Pin::new(&mut *self.socket).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_notice(context))?;
+        Pin::new(&mut *self.socket).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.control.is_notice_pending() {
+            self.control.wants_notice.store(false, Ordering::Relaxed);
+            self.unwritten = NOTICE;
+        }
+        ready!(self.poll_notice(context))?;
+        Pin::new(&mut *self.socket).poll_flush(context)
+    }
+
+    /// The listener closes the socket.
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_flush(context)
+    }
+}

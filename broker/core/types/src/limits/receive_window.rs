@@ -1,0 +1,77 @@
+//! Sizes the flow control windows of HTTP/2 at a listener, by one relation:
+//!
+//! ```text
+//! a connection's window = its unread bytes + its share of the bytes in transit
+//! ```
+//!
+//! So a stream that must wait fills only its own window, and the other calls of its connection go
+//! on. Once all connections together have too many unread bytes, their windows stop growing.
+
+/// The unread bytes of one stream.
+pub const STREAM_BYTES: u32 = 256 * 1024;
+/// Every connection begins with this (RFC 9113 section 6.9.2).
+pub const INITIAL_BYTES: usize = 65_535;
+/// Of all connections. Those without an authenticated call can fill only a quarter.
+const UNREAD_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Divided among the connections with an authenticated call.
+const TRANSIT_BYTES: usize = 16 * 1024 * 1024;
+const TRANSIT_SHARE_MAX: usize = 4 * 1024 * 1024;
+
+/// The state of one connection and of its listener.
+#[derive(Debug, Clone, Copy)]
+pub struct Usage {
+    pub is_authenticated: bool,
+    pub own_unread: usize,
+    pub all_unread: usize,
+    /// The connections that share the bytes in transit.
+    pub sharers: usize,
+}
+
+impl Usage {
+    /// The window that a connection should have instead of its `current` one.
+    pub fn window(self, current: usize) -> usize {
+        let (transit, unread_max) = match self.is_authenticated {
+            true => (TRANSIT_BYTES / self.sharers.max(1), UNREAD_BYTES_MAX),
+            false => (0, UNREAD_BYTES_MAX / 4),
+        };
+        let transit = transit.clamp(INITIAL_BYTES, TRANSIT_SHARE_MAX);
+        let wanted = self.own_unread + transit;
+        if self.all_unread < unread_max { wanted } else { current.clamp(transit, wanted) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The unread bytes after each connection has sent all that it may.
+    fn filled(sharers: usize, is_authenticated: bool) -> usize {
+        let mut windows = vec![0; sharers];
+        let mut all_unread = 0;
+        for _ in 0..1000 {
+            for window in &mut windows {
+                let usage = Usage { is_authenticated, own_unread: *window, all_unread, sharers };
+                *window = usage.window(*window);
+                all_unread += *window - usage.own_unread;
+            }
+        }
+        all_unread
+    }
+
+    #[test]
+    fn unread_bytes_are_bounded_for_any_number_of_connections() {
+        for count in [1, 10, 2000] {
+            let initial = count * INITIAL_BYTES;
+            let bound = UNREAD_BYTES_MAX + TRANSIT_BYTES.max(initial);
+            assert!((UNREAD_BYTES_MAX..=bound).contains(&filled(count, true)));
+            assert!(filled(count, false) <= UNREAD_BYTES_MAX / 4 + initial);
+        }
+    }
+
+    #[test]
+    fn a_connection_without_unread_bytes_has_its_share_at_a_full_listener() {
+        let all_unread = UNREAD_BYTES_MAX;
+        let usage = Usage { is_authenticated: true, own_unread: 0, all_unread, sharers: 16 };
+        assert_eq!([INITIAL_BYTES, all_unread].map(|old| usage.window(old)), [1024 * 1024; 2]);
+    }
+}
