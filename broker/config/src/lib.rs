@@ -416,7 +416,8 @@ impl Config {
             usage::validate(&written.api_keys, &written.usage_plans, &secrets, &whole);
         let aws = Arc::new(aws?);
         let domains = api_files.iter().flat_map(|file| &file.domains);
-        let addresses = domain::addresses(domains, &apis, &aws.region);
+        let addresses =
+            domain::addresses(domains, &apis, &aws.region).with_missing(served.missing());
         let definitions = Definitions::of(api_files.iter().map(|file| &file.tree));
         let config = Config {
             path: path.to_owned(),

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use posthorn_api_gateway::address::Target;
+use posthorn_api_gateway::address::{Missing, Target};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::Value;
 
 use crate::api_file::{API_PREFIX, DOMAIN_PREFIX};
 use crate::source::{self, Texts};
@@ -142,6 +143,26 @@ impl Previous {
             }
         }
         Some(best)
+    }
+
+    /// The names that stay reserved for the files that were left out.
+    pub(super) fn missing(&self) -> Missing {
+        let mut missing = Missing::default();
+        for (name, file) in self.owners.iter().filter(|(_, file)| self.left_out.contains(*file)) {
+            if let Some(api) = name.strip_prefix(API_PREFIX) {
+                missing.apis.insert(api.into(), self.stages_of(file, api));
+            } else if let Some(Ok(domain)) = name.strip_prefix(DOMAIN_PREFIX).map(str::parse) {
+                missing.domains.insert(domain);
+            }
+        }
+        missing
+    }
+
+    /// None unless the previous version of the file lists them.
+    fn stages_of(&self, path: &Path, api: &str) -> Option<BTreeSet<String>> {
+        let tree: Value = source::read_text(path, self.text(path)?, &[], &drop)?;
+        let stages = tree["apis"][api]["stages"].as_object().filter(|own| !own.is_empty())?;
+        Some(stages.keys().cloned().collect())
     }
 
     /// None if there is no previous version of the file.

@@ -83,9 +83,14 @@ impl Returning {
         address: IpAddr,
     ) -> Result<Scope, Rejected> {
         let stages = gateway.stages();
-        let is_unserved =
-            stages.hub(hub).is_none() && gateway.handshakes.may_be_deployed("", "", Some(hub));
-        if stages.is_missing(hub) || is_unserved {
+        // The stage may be so new that only the directory's entry of the connection shows it.
+        let is_elsewhere = || {
+            let id = hubs::recovery_of(&parts.query).and_then(|(id, _)| id.parse().ok());
+            let own = id.and_then(|id| gateway.calls.stage_of(id));
+            own.is_some_and(|own| stages.named(&own.api, &own.stage).is_none())
+                || gateway.handshakes.may_lack_stage("", "", Some(hub))
+        };
+        if stages.hub(hub).is_none() && is_elsewhere() {
             return Err(Rejected::NotHere);
         }
         let stage = stages.for_hub_client(hub).ok_or(Rejected::ForGood)?;

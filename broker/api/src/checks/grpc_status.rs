@@ -85,8 +85,8 @@ impl ApiError {
 
     /// `name` is what the caller has sent, such as `API/STAGE`. The error is temporary if this node cannot be sure.
     pub(crate) fn unknown_stage(gateway: &Gateway, name: &str) -> ApiError {
-        if gateway.topics.may_lack_deployments() {
-            return DeliverError::NO_QUORUM.into();
+        if let Err(error) = gateway.topics.confirm_unknown(name) {
+            return error.into();
         }
         let name = format!("{name:.NAME_CHARACTERS_MAX$}");
         let message =

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use posthorn_auth::principal::Verb;
 use posthorn_config::api::HUB_STAGE;
 use posthorn_engine::gateway::Gateway;
-use posthorn_routing::auth::StageIdentity;
 use posthorn_routing::auth::callers::Caller;
 use posthorn_routing::stages::wrong_address::WrongAddress;
 use posthorn_routing::stages::{Stage, Stages};
@@ -20,9 +19,12 @@ pub(crate) struct Misdirected<'a> {
 
 impl<'a> Misdirected<'a> {
     pub(crate) fn new(stages: &'a Stages, wrong: WrongAddress<'a>, caller: &Caller) -> Self {
-        let mut likely = wrong.likely(|stage| has_any_permission(caller, stage));
+        let is_permitted = |stage: &Stage| {
+            has_any_permission(caller, &stage.identity.api_id, &stage.identity.name)
+        };
+        let mut likely = wrong.likely(is_permitted);
         if likely.is_empty() {
-            likely.extend(stages.all().filter(|stage| has_any_permission(caller, stage)).take(2));
+            likely.extend(stages.all().filter(|stage| is_permitted(stage)).take(2));
         }
         Misdirected { wrong, likely }
     }
@@ -68,8 +70,7 @@ impl<'a> Misdirected<'a> {
 }
 
 /// Looks at all verbs, so that a caller's publish and its read at the same path cannot lead to different APIs.
-pub(crate) fn has_any_permission(caller: &Caller, stage: &Stage) -> bool {
-    let StageIdentity { api_id, name, .. } = &*stage.identity;
+pub(crate) fn has_any_permission(caller: &Caller, api: &str, stage: &str) -> bool {
     let verbs = [Verb::Post, Verb::Get, Verb::Delete, Verb::List, Verb::Group, Verb::Connect];
-    verbs.into_iter().any(|verb| caller.may(verb, api_id, name))
+    verbs.into_iter().any(|verb| caller.may(verb, api, stage))
 }

@@ -14,11 +14,15 @@
 //!
 //! Paths are compared as written: `..` is not resolved, and the only escape is `%24` for a dollar sign.
 
+mod missing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 use std::sync::Arc;
+
+pub use crate::address::missing::Missing;
 
 /// The only name of a stage that has a dollar sign.
 pub const DEFAULT_STAGE: &str = "$default";
@@ -41,6 +45,7 @@ pub struct Addresses {
     default_api: Option<Arc<str>>,
     /// These have `/{stage}` for clients only as the default API. So a deployment takes no path away.
     deployed: BTreeSet<Arc<str>>,
+    missing: Missing,
 }
 
 /// The stages of an API, and how they can be reached.
@@ -84,7 +89,9 @@ impl Addresses {
         domains: BTreeMap<DomainName, BTreeMap<MappingKey, Target>>,
     ) -> Addresses {
         let execute_api = format!(".execute-api.{region}.amazonaws.com");
-        Addresses { domains, apis, execute_api, default_api: None, deployed: BTreeSet::new() }
+        let deployed = BTreeSet::new();
+        let missing = Missing::default();
+        Addresses { domains, apis, execute_api, default_api: None, deployed, missing }
     }
 
     pub fn with_default_api(self, default_api: Option<Arc<str>>) -> Addresses {
@@ -111,7 +118,7 @@ impl Addresses {
     /// Returns the stage and the rest of the path, which is empty or begins with a slash.
     pub fn resolve<'p>(&self, host: &str, path: &'p str) -> Option<(Target, &'p str)> {
         let host = &*canonical(host);
-        let inside = path.strip_prefix('/')?;
+        let inside = path.strip_prefix('/').filter(|_| !self.is_missing_host(host))?;
         if let Some(mappings) = self.mappings_of(host) {
             return mappings.iter().find_map(|(key, target)| {
                 let rest = key.rest_of(path)?;
@@ -138,6 +145,7 @@ impl Addresses {
     ///
     /// Functions build `/{stage}` from an event's host and stage. So that path means each stage of this name, whichever API is
     /// the default. At a domain name, mappings come first, and `/{stage}` means only the APIs that are mapped there.
+    /// The result includes the stages that a [`Missing`] API may have.
     pub fn for_backend(&self, host: &str, path: &str) -> Vec<Target> {
         let host = &*canonical(host);
         let mappings = self.mappings_of(host);
@@ -145,7 +153,7 @@ impl Addresses {
             if let Some((target, "" | "/")) = self.resolve(host, path) {
                 return vec![target];
             }
-            if mappings.is_none() {
+            if mappings.is_none() || self.is_missing_host(host) {
                 return Vec::new();
             }
         }
@@ -154,8 +162,12 @@ impl Addresses {
         };
         let path = path.trim_matches('/');
         match path.split_once('/') {
-            Some((api, stage)) => self.target(api, stage).into_iter().collect(),
-            None => self.stages_named(path).filter(is_of_host).collect(),
+            Some((api, stage)) => {
+                Vec::from_iter(self.target(api, stage).or_else(|| self.missing.target(api, stage)))
+            }
+            None => {
+                self.stages_named(path).chain(self.missing.named(path)).filter(is_of_host).collect()
+            }
         }
     }
 
@@ -202,10 +214,14 @@ impl Addresses {
     }
 
     fn mappings_of(&self, host: &str) -> Option<&BTreeMap<MappingKey, Target>> {
-        let own = self.domains.get(&DomainName(host.to_owned()));
+        Some(self.domain_of(host)?.1)
+    }
+
+    fn domain_of(&self, host: &str) -> Option<(&DomainName, &BTreeMap<MappingKey, Target>)> {
+        let own = self.domains.get_key_value(&DomainName(host.to_owned()));
         own.or_else(|| {
             let (_, parent) = host.split_once('.')?;
-            self.domains.get(&DomainName(format!("*.{parent}")))
+            self.domains.get_key_value(&DomainName(format!("*.{parent}")))
         })
     }
 
@@ -227,7 +243,7 @@ impl Addresses {
             return None;
         }
         let mut found = self.stages_named(name).filter(|target| !self.is_deployed(&target.api));
-        let only = found.next().filter(|_| found.next().is_none());
+        let only = found.next().filter(|_| found.chain(self.missing.named(name)).next().is_none());
         self.default_api.as_ref().and_then(|api| self.target(api, name)).or(only)
     }
 

@@ -99,10 +99,11 @@ impl Handshakes {
     }
 
     /// Whether an address that has no stage here may work later, or at another node.
-    pub fn may_be_deployed(&self, host: &str, path: &str, hub: Option<&str>) -> bool {
+    pub fn may_lack_stage(&self, host: &str, path: &str, hub: Option<&str>) -> bool {
         let lease = self.consensus.lease();
         let is_current = lease.held().is_some() && !lease.is_behind();
-        self.stages.load().may_be_deployed(host, path, hub, is_current)
+        let stages = self.stages.load();
+        stages.may_lack_names(is_current) || stages.why_unserved(host, path, hub).is_some()
     }
 
     /// Counts a handshake for `posthorn top`, whatever its outcome.
@@ -122,8 +123,7 @@ impl Handshakes {
             let stages = self.stages.load_full();
             WrongAddress::new(&stages, host, path, hub).record_client(is_sse);
             // The client should try another node.
-            let is_missing =
-                stages.is_missing(hub.unwrap_or(path)) || self.may_be_deployed(host, path, hub);
+            let is_missing = self.may_lack_stage(host, path, hub);
             return if is_missing { Admission::NotReady } else { Admission::UnknownStage };
         };
         if self.stages.load().is_closing(&stage.identity.api_id, &stage.identity.name) {

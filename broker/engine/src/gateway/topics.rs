@@ -80,9 +80,7 @@ impl Topics {
         }
         let mut has_connections = self.has_stage(api, stage);
         if !has_connections {
-            self.synchronize(deadline).await?;
-            let served = self.consensus.replica().wait_all_served();
-            tokio::time::timeout_at(deadline.into(), served).await.or(Err(DeliverError::BUSY))?;
+            self.catch_up(deadline).await?;
             has_connections = self.has_stage(api, stage);
         }
         let id = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone }.id();
@@ -92,6 +90,13 @@ impl Topics {
             undefined.insert(id, Instant::now());
         }
         Ok(undefined.contains_key(&id))
+    }
+
+    /// Like [`Topics::synchronize`], but also waits until the node has compiled the deployments.
+    pub async fn catch_up(&self, deadline: Instant) -> Outcome {
+        self.synchronize(deadline).await?;
+        let served = self.consensus.replica().wait_all_served();
+        tokio::time::timeout_at(deadline.into(), served).await.or(Err(DeliverError::BUSY))
     }
 
     /// Succeeds once this node's replica has all that was committed before, which needs a quorum.
@@ -130,20 +135,25 @@ impl Topics {
         self.delivery.history.is_behind(topic)
     }
 
-    /// Whether this node may not know all deployed stages, such as after a start with an empty disk.
-    pub fn may_lack_deployments(&self) -> bool {
+    /// Fails if this node cannot be sure that a hub or `API/STAGE` does not exist, such as after a
+    /// start with an empty disk.
+    pub fn confirm_unknown(&self, name: &str) -> Outcome {
         let lease = self.consensus.lease();
-        self.stages.load().has_grants && (lease.held().is_none() || lease.is_behind())
+        let stages = self.stages.load();
+        if stages.may_lack_names(lease.held().is_some() && !lease.is_behind()) {
+            return Err(DeliverError::NO_QUORUM);
+        }
+        if stages.lacks_named(name) { Err(DeliverError::BUSY) } else { Ok(()) }
     }
 
     /// Shows operators that a backend has sent a message or a change to a stage that does not exist.
     pub fn on_misdirected(&self, api: &str, stage: &str) {
-        if self.may_lack_deployments() {
+        let name = format!("{api}/{stage}");
+        if self.confirm_unknown(&name).is_err() {
             return;
         }
         self.metrics.publishes.on_unknown_stage();
         let stages = self.stages.load_full();
-        let name = format!("{api}/{stage}");
         let wrong = WrongAddress::new(&stages, "", &name, None);
         // The team of an existing API can read this, so it names no other.
         let likely = wrong.likely(|own| *own.identity.api_id == *api || !stages.has_api(api));

@@ -3,6 +3,7 @@
 pub mod request_record;
 #[cfg(test)]
 mod tests;
+mod unserved;
 pub mod wrong_address;
 
 use std::collections::BTreeMap;
@@ -52,11 +53,11 @@ use crate::stages::request_record::StageLog;
 pub struct Stages {
     pub deployed: Arc<Catalog>,
     /// Whether the cluster may have deployed stages.
-    pub has_grants: bool,
+    has_grants: bool,
     pub addresses: Arc<Addresses>,
     pub hub_names: HubNames,
-    /// The APIs of which this node has no valid file. Other nodes may serve them.
-    missing_apis: Vec<String>,
+    /// Whether the node has yet to learn which names the files that it has left out own.
+    is_provisional: bool,
     /// Rate limit for all requests to this node.
     account: Option<Limiter>,
     by_api: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Arc<Stage>>>,
@@ -240,7 +241,7 @@ impl Stages {
             addresses: Arc::new(addresses_of(config, &deployed)),
             deployed,
             has_grants: !config.grants.is_empty(),
-            missing_apis: config.verdicts.missing_apis.clone(),
+            is_provisional: config.verdicts.is_provisional,
             hub_names,
             account: account.clone(),
             by_api,
@@ -283,55 +284,11 @@ impl Stages {
     /// Finds the stage of a hub.
     pub fn hub(&self, name: &str) -> Option<&Arc<Stage>> {
         let Target { api, stage } = self.hub_names.stage(name)?;
-        self.named(api, stage)
-    }
-
-    /// The stages that a backend's call can mean, by the path before `/@connections`.
-    pub fn for_backend(&self, host: &str, path: &str) -> Vec<&Arc<Stage>> {
-        let targets = self.addresses.for_backend(host, path);
-        targets.iter().filter_map(|Target { api, stage }| self.named(api, stage)).collect()
+        self.named(api, stage).filter(|_| !self.is_missing_hub(name))
     }
 
     pub fn all(&self) -> impl Iterator<Item = &Arc<Stage>> {
         self.by_api.values().flat_map(BTreeMap::values)
-    }
-
-    /// Whether a hub's name or a path begins with an API of which this node has no valid file.
-    pub fn is_missing(&self, address: &str) -> bool {
-        let api = address.trim_start_matches('/').split(['/', '.']).next().unwrap_or_default();
-        !self.has_api(api)
-            && self.missing_apis.iter().any(|missing| missing.eq_ignore_ascii_case(api))
-    }
-
-    /// Whether an address that leads to no stage here may be that of a deployed one. Its caller
-    /// should try again. A node that is not `current` may lack any deployment.
-    pub fn may_be_deployed(
-        &self,
-        host: &str,
-        path: &str,
-        hub: Option<&str>,
-        is_current: bool,
-    ) -> bool {
-        self.has_grants && !is_current || self.why_unserved(host, path, hub).is_some()
-    }
-
-    /// `None` unless the address belongs to a granted or deployed API that this node does not serve.
-    fn why_unserved(&self, host: &str, path: &str, hub: Option<&str>) -> Option<&'static str> {
-        let target = match hub {
-            Some(hub) => self.hub_names.stage(hub).cloned(),
-            None => self.addresses.resolve(host, path).map(|(target, _)| target),
-        };
-        if target.as_ref().is_some_and(|own| self.is_unserved(&own.api, &own.stage)) {
-            return Some(
-                "this node cannot serve the deployment: `posthorn cluster status` says why",
-            );
-        }
-        let address = hub.unwrap_or(path).trim_matches('/');
-        let is_short = hub.is_none() && !address.contains('/');
-        let named =
-            if is_short { self.addresses.default_api() } else { address.split(['/', '.']).next() };
-        let api = target.as_ref().map(|target| &*target.api).or(named)?;
-        self.deployed.missing.contains(api).then_some("the API has a grant, but no deployment")
     }
 
     /// Whether a stage has `cells: all`, even if this node cannot serve it.

@@ -73,9 +73,6 @@ impl<'a> WrongAddress<'a> {
     }
 
     pub fn cause(&self) -> &'static str {
-        if self.stages.is_missing(self.hub.unwrap_or(self.path)) {
-            return "this node rejects the API's file, and has no earlier version";
-        }
         if let Some(cause) = self.stages.why_unserved(self.host, self.path, self.hub) {
             return cause;
         }

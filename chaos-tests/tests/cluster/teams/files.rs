@@ -123,7 +123,7 @@ async fn no_other_file_gets_the_addresses_of_one_that_is_left_out() {
             teams.cluster.stop(1).await;
             teams.cluster.bring_up([1]).await;
         }
-        for (address, answer) in [("/chat/prod", "503"), ("/prod", "403"), ("/shop/prod", "sale")] {
+        for (address, answer) in [("/chat/prod", "503"), ("/prod", "503"), ("/shop/prod", "sale")] {
             assert_eq!(teams.ask(1, address).await, answer, "{address}");
         }
         let url = format!(

@@ -3,6 +3,7 @@
 mod addresses;
 mod at_random;
 mod files;
+mod unserved;
 
 use std::fs;
 

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, HttpBody as _};
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Version, header};
@@ -25,15 +25,16 @@ use posthorn_auth::principal::{Principal, Verb};
 use posthorn_auth::scope::Scope;
 use posthorn_auth::throttle::Throttled;
 use posthorn_base::clock::epoch_ms;
-use posthorn_config::api::LegacyBehaviour;
+use posthorn_config::api::{HUB_STAGE, LegacyBehaviour};
 use posthorn_config::node::ApiSettings;
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1;
-use posthorn_routing::auth::callers::{Callers, Denied, token_of};
+use posthorn_routing::auth::callers::{Caller, Callers, Denied, token_of};
 use posthorn_routing::stages::Stage;
 use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
 use posthorn_session::encodings::web_pubsub::upstream::TTL_MAX_S;
 use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::message::compact;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::command::{Change, Command, PermissionCommand};
 use posthorn_types::message::content::{Content, DataType, parse_metadata};
@@ -53,7 +54,10 @@ use crate::calls::bursts::Bursts;
 use crate::calls::call_span::{begin_http, end_http};
 use crate::calls::target::{Extent, Target, describe};
 use crate::checks::audit::{self, Audit};
+use crate::checks::call_charge::{CallCharge, announced_bytes};
 use crate::checks::http_request::{HttpRequest, named_type, with_unreached_cells};
+use crate::checks::intake::drop_body;
+use crate::checks::known_stages::KnownStages;
 use crate::checks::log_target;
 use crate::checks::misdirected::Misdirected;
 use crate::checks::rejections::Rejections;
@@ -119,7 +123,8 @@ impl Hubs {
 
     async fn answer(&self, request: Request) -> Result<Response, Refusal> {
         let (mut head, body) = request.into_parts();
-        let stages = self.gateway.stages();
+        let known = KnownStages::now(&self.gateway);
+        let stages = &known.stages;
         let path = head.uri.path();
         let unauthorized = |fault: Option<&str>| {
             let stage = path.split('/').nth(3).and_then(|hub| stages.hub(hub));
@@ -132,7 +137,7 @@ impl Hubs {
             info!(target: log_target::HUBS, path, %reason, "rejected a caller's token");
             unauthorized(Some(&reason.to_string()))
         })?;
-        let body = self.read(body).await?;
+        let (body, _charge) = self.read(&head, body).await?;
         on_authenticated(&head.extensions);
         let parsed = operation::parse(&head.method, path);
         if let Ok((_, Operation::Close(_))) = parsed {
@@ -145,14 +150,7 @@ impl Hubs {
             .map_err(Refusal::Throttled)?;
         let (hub, operation) = parsed?;
         let Some(stage) = stages.hub(&hub) else {
-            if self.gateway.handshakes.may_be_deployed("", "", Some(&hub)) {
-                return Err(Refusal::Unavailable(DeliverError::BUSY));
-            }
-            if let Operation::Send(_) = operation {
-                self.gateway.metrics().publishes.on_unknown_stage();
-            }
-            Misdirected::record_hub(&self.gateway, &hub, &caller);
-            return Err(Refusal::NotFound("Error.Hub.NotExisted"));
+            return Err(Box::pin(self.refuse_hub(&known, &hub, &operation, &caller)).await);
         };
         let query = Fields::of_query(head.uri.query().unwrap_or_default());
         inputs::check(stage, &operation, &head.headers, &query)?;
@@ -179,13 +177,43 @@ impl Hubs {
         Ok(with_unreached_cells(response, unreached))
     }
 
-    async fn read(&self, body: Body) -> Result<Bytes, Refusal> {
+    async fn read(&self, head: &Parts, body: Body) -> Result<(Bytes, CallCharge), Refusal> {
+        let bytes_max = if body.is_end_stream() { 0 } else { self.payload_bytes_max };
+        let bytes = announced_bytes(&head.headers, bytes_max);
+        let Ok(charge) = CallCharge::new(&self.gateway, &head.extensions, bytes) else {
+            drop_body(body, bytes_max).await;
+            return Err(Refusal::Unavailable(DeliverError::BUSY));
+        };
         let body = Limited::new(body, self.payload_bytes_max);
         match tokio::time::timeout(BODY_TIMEOUT, body.collect()).await {
-            Ok(Ok(body)) => Ok(body.to_bytes()),
+            Ok(Ok(body)) => Ok((compact(body.to_bytes()), charge)),
             Ok(Err(_)) => Err(Refusal::bad("the body is too large or incomplete")),
             Err(_) => Err(Refusal::bad("the body did not arrive in time")),
         }
+    }
+
+    /// This node serves no hub of this name.
+    async fn refuse_hub(
+        &self,
+        known: &KnownStages<'_>,
+        hub: &str,
+        operation: &Operation,
+        caller: &Caller,
+    ) -> Refusal {
+        if self.gateway.handshakes.may_lack_stage("", "", Some(hub)) {
+            return Refusal::Unavailable(DeliverError::BUSY);
+        }
+        let named = hub.split_once('.').or(Some((hub, HUB_STAGE)));
+        let id = operation.connection().and_then(|id| id.parse().ok());
+        let deadline = Instant::now() + self.timeout;
+        if let Err(error) = known.confirm_rejection(caller, named, id, deadline).await {
+            return Refusal::Unavailable(error);
+        }
+        if let Operation::Send(_) = operation {
+            self.gateway.metrics().publishes.on_unknown_stage();
+        }
+        Misdirected::record_hub(&self.gateway, hub, caller);
+        Refusal::NotFound("Error.Hub.NotExisted")
     }
 
     async fn perform(

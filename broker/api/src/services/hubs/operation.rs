@@ -36,6 +36,19 @@ pub(super) enum Who {
 }
 
 impl Operation {
+    /// The ID in the path, if it names one connection.
+    pub(super) fn connection(&self) -> Option<&str> {
+        match self {
+            Operation::Send(Who::Connection(id))
+            | Operation::Close(Who::Connection(id))
+            | Operation::Exists(Who::Connection(id))
+            | Operation::Join(Who::Connection(id), _)
+            | Operation::Leave(Who::Connection(id), _)
+            | Operation::Permission(.., id) => Some(id),
+            _ => None,
+        }
+    }
+
     /// Whether it concerns a user, a group or the whole hub.
     pub(super) fn is_for_many(&self) -> bool {
         match self {

@@ -22,6 +22,7 @@ use crate::checks::http_request::with_unreached_cells;
 pub(super) const ERROR_TYPE: &str = "x-amzn-errortype";
 /// How much of a malformed connection ID the response repeats.
 const ECHO_CHARS_MAX: usize = 64;
+const UNSERVED: &str = "this node cannot serve the address now: retry, at any node";
 const NO_KEYS: &str = "the issuer's keys are unavailable";
 
 pub(super) enum Done {
@@ -58,6 +59,8 @@ pub(super) enum Refusal {
     /// The header with this name is not a valid idempotency key.
     Key(&'static str),
     Busy,
+    /// Another node may serve the stage.
+    Unserved,
     Throttled(Throttled),
     Undelivered(DeliverError),
     /// Of a call for a group or a user.
@@ -95,6 +98,11 @@ impl Done {
 }
 
 impl Refusal {
+    /// This node cannot say what an address means, or does not serve its stage.
+    pub(super) fn of_address(error: DeliverError) -> Refusal {
+        if error == DeliverError::BUSY { Refusal::Unserved } else { Refusal::Undelivered(error) }
+    }
+
     /// Why a credential was rejected, for logs. None if there was no credential, or if it was
     /// accepted.
     pub(super) fn credential_fault(&self) -> Option<String> {
@@ -114,6 +122,7 @@ impl Refusal {
             | Refusal::Broken
             | Refusal::Key(_)
             | Refusal::Busy
+            | Refusal::Unserved
             | Refusal::Throttled(_)
             | Refusal::Topic(_)
             | Refusal::Undelivered(_) => None,
@@ -182,6 +191,7 @@ impl Refusal {
                 parts(StatusCode::BAD_REQUEST, "BadRequestException", &message)
             }
             Refusal::NoKeys => unavailable(NO_KEYS),
+            Refusal::Unserved => unavailable(UNSERVED),
             Refusal::Busy => unavailable("too many requests are in progress"),
             Refusal::Throttled(Throttled { retry_after }) => {
                 limited(retry_after, "Too Many Requests")

@@ -8,6 +8,7 @@
 //! the path reaches the connections of each one for which the caller has the permission. It reaches groups and users only if the
 //! caller has permissions for just one of these stages, or for that of the `default_api`.
 
+mod address;
 mod answer;
 mod body;
 mod call;
@@ -33,6 +34,7 @@ use posthorn_auth::scope::Scope;
 use posthorn_base::ids;
 use posthorn_config::node::{ApiCallers, ApiSettings, NonUtf8Payload};
 use posthorn_engine::gateway::Gateway;
+use posthorn_proto::v1::audience::Members;
 use posthorn_routing::auth::StageIdentity;
 use posthorn_routing::auth::callers::{Caller, Callers, Denial, Denied, Known};
 use posthorn_routing::stages::Stage;
@@ -50,16 +52,18 @@ use tonic::Status;
 
 use crate::calls::call_span::{begin_http, end_http, set_connection_id};
 use crate::checks::audit::{self, Audit};
+use crate::checks::call_charge::CallCharge;
 use crate::checks::call_headers::IDEMPOTENCY_KEY;
 use crate::checks::fields::IDEMPOTENCY_KEY_BYTES_MAX;
 use crate::checks::grpc_status::{ApiError, is_grpc};
 use crate::checks::hosts::host_of;
 use crate::checks::http_request::{HttpRequest, named_type, typed_post};
-use crate::checks::misdirected::{Misdirected, has_any_permission};
+use crate::checks::misdirected::Misdirected;
 use crate::checks::queries;
 use crate::checks::rejections::Rejections;
 use crate::checks::remote::{Remote, log_refusal};
 use crate::checks::slot::on_authenticated;
+use crate::services::management::address::Address;
 use crate::services::management::answer::{Done, Refusal};
 use crate::services::management::body::Bodies;
 use crate::services::management::call::Call;
@@ -116,9 +120,10 @@ impl Management {
         };
         let verb = verb_of(&head.method, &target)?;
         let id: Result<ConnectionId, _> = target.id.parse();
-        let stages = self.gateway.stages();
-        let meant = stages.for_backend(host_of(&head), &target.prefix);
-        let stage = if let [only] = meant[..] { Some(only) } else { None };
+        let host = host_of(&head).to_owned();
+        let prefix = target.prefix.clone();
+        let address = Address::resolve(&self.gateway, &host, &prefix);
+        let stage = address.only();
         // Rejected calls are logged, too. The response does not reveal whether the stage exists.
         let is_connection = target.resource == Resource::Connection;
         *call = stage
@@ -132,30 +137,17 @@ impl Management {
         }
         caller.take().map_err(Refusal::Throttled)?;
         self.gateway.calls.charge_call(&caller).map_err(Refusal::Throttled)?;
+        let _charge = CallCharge::new(&self.gateway, &head.extensions, body.len())
+            .map_err(Refusal::Undelivered)?;
         let request = HttpRequest { head: &head, body, trace: span.context() };
-        if meant.is_empty() {
-            if self.gateway.may_lack_stage(host_of(&head), &target.prefix) {
-                return Err(Refusal::Undelivered(DeliverError::BUSY));
-            }
-            return Err(self.refuse_address(&head, &target, &caller));
+        if is_connection {
+            return self.act_on_connection(&address, &target, &caller, request, call).await;
         }
-        let Some(stage) = stage else {
-            return Box::pin(self.act_at_shared(meant, target, &caller, request, call)).await;
+        let Some(stage) = address.for_topics(&caller).map_err(Refusal::of_address)? else {
+            Box::pin(self.confirm_rejection(&address, &target, &caller)).await?;
+            return Err(self.refuse_address(&address, &head, &target, &caller));
         };
-        if !is_connection {
-            return self.act_on_topic(target, stage, &caller, request).await;
-        }
-        let denied = || denial(&caller, verb, &head.method, &stage.identity.api_id, stage);
-        if !caller.may(verb, &stage.identity.api_id, &stage.identity.name) {
-            return Err(denied());
-        }
-        // As with API Gateway, the path of one stage reaches the connections of all stages of its
-        // API. The caller needs the permission for the connection's stage.
-        let scope = caller.scope(verb).map_err(|Denied(_)| denied())?;
-        let scope = scope.within_api(stage.identity.api_id.clone());
-        let id = connection_of(&target)?;
-        queries::check_for_connection(&[stage.as_ref()], &head).map_err(ApiError::from)?;
-        self.act(verb, id, scope, &caller, request).await
+        self.act_on_topic(target, stage, &caller, request).await
     }
 
     /// Also reads the body, which a signature covers.
@@ -209,12 +201,32 @@ impl Management {
         Refusal::WrongPath(advice)
     }
 
+    async fn confirm_rejection(
+        &self,
+        address: &Address<'_>,
+        target: &Target,
+        caller: &Caller,
+    ) -> Result<(), Refusal> {
+        let id = match &target.member {
+            Some(Members::ConnectionId(id)) => id.parse().ok(),
+            _ => target.id.parse().ok().filter(|_| target.resource == Resource::Connection),
+        };
+        let deadline = Instant::now() + self.timeout;
+        address.confirm_rejection(caller, id, deadline).await.map_err(Refusal::of_address)
+    }
+
     /// The part of the path before the resource selects no stage.
-    fn refuse_address(&self, head: &Parts, target: &Target, caller: &Caller) -> Refusal {
+    fn refuse_address(
+        &self,
+        address: &Address<'_>,
+        head: &Parts,
+        target: &Target,
+        caller: &Caller,
+    ) -> Refusal {
         let stages = self.gateway.stages();
         let wrong = WrongAddress::new(&stages, host_of(head), &target.prefix, None);
         let call = Misdirected::new(&stages, wrong, caller);
-        let is_shared = !stages.for_backend(host_of(head), &target.prefix).is_empty();
+        let is_shared = address.is_shared();
         let cause = if is_shared { "several APIs have a stage of this name" } else { call.cause() };
         let advice = format!("{cause}. Use {}{}", call.endpoint(), target.resource.route());
         if target.resource == Resource::Connection {
@@ -232,37 +244,35 @@ impl Management {
         unknown.into()
     }
 
-    /// Answers at a path whose name all these stages have. The response does not reveal their APIs.
-    async fn act_at_shared(
+    /// If several APIs share the address, the response does not reveal them.
+    async fn act_on_connection(
         &self,
-        mut stages: Vec<&Arc<Stage>>,
-        target: Target,
+        address: &Address<'_>,
+        target: &Target,
         caller: &Caller,
         request: HttpRequest<'_>,
         call: &mut Option<Call>,
     ) -> Result<Done, Refusal> {
         let head = request.head;
-        if target.resource != Resource::Connection {
-            stages.retain(|stage| has_any_permission(caller, stage));
-            let addresses = &self.gateway.stages().addresses;
-            // A deployment must not take the path from the API of a file.
-            let rank = |stage: &Stage| {
-                let api = &stage.identity.api_id;
-                (addresses.is_default_api(api), !addresses.is_deployed(api))
-            };
-            let best = stages.iter().map(|stage| rank(stage)).max();
-            stages.retain(|stage| Some(rank(stage)) == best);
-            let [own] = stages[..] else { return Err(self.refuse_address(head, &target, caller)) };
-            return self.act_on_topic(target, own, caller, request).await;
-        }
-        let verb = verb_of(&head.method, &target)?;
-        let first = *stages.first().ok_or(Refusal::NoSuchPlace)?;
+        let verb = verb_of(&head.method, target)?;
+        let mut stages: Vec<_> = address.served().collect();
         stages.retain(|stage| caller.may(verb, &stage.identity.api_id, &stage.identity.name));
-        let scope = caller.scope(verb).ok().filter(|_| !stages.is_empty());
-        let scope = scope.ok_or_else(|| denial(caller, verb, &head.method, "*", first))?;
-        let apis = stages.iter().map(|stage| stage.identity.api_id.clone());
-        let scope = scope.within_apis(apis.collect());
-        let id = connection_of(&target)?;
+        let Some(permitted) = stages.first().and_then(|_| caller.scope(verb).ok()) else {
+            Box::pin(self.confirm_rejection(address, target, caller)).await?;
+            let api = address.only().map_or("*", |only| &only.identity.api_id);
+            return Err(match address.served().next() {
+                Some(first) => denial(caller, verb, &head.method, api, first),
+                None => self.refuse_address(address, head, target, caller),
+            });
+        };
+        // As with API Gateway, the path of one stage reaches the connections of all stages of its
+        // API. The caller needs the permission for the connection's stage.
+        let apis = || stages.iter().map(|stage| stage.identity.api_id.clone()).collect();
+        let scope = match address.only() {
+            Some(only) => permitted.clone().within_api(only.identity.api_id.clone()),
+            None => permitted.clone().within_apis(apis()),
+        };
+        let id = connection_of(target)?;
         // The replica may learn of the connection only during the call, or forget it.
         let stage = self.stage_for_log(&stages, id);
         let named: Vec<&Stage> = stages.iter().copied().map(Arc::as_ref).collect();
@@ -270,8 +280,14 @@ impl Management {
             Ok(()) => self.act(verb, id, scope, caller, request).await,
             Err(fault) => Err(ApiError::from(fault).into()),
         };
-        let stage = stage.or_else(|| self.stage_for_log(&stages, id));
-        *call = stage.and_then(|stage| Call::of(stage, id, head));
+        if address.is_shared() {
+            let stage = stage.or_else(|| self.stage_for_log(&stages, id));
+            *call = stage.and_then(|stage| Call::of(stage, id, head));
+        }
+        if let Err(Refusal::Undelivered(DeliverError::Gone)) = done {
+            let gone = address.confirm_gone(caller, permitted, id, Instant::now() + self.timeout);
+            Box::pin(gone).await.map_err(Refusal::of_address)?;
+        }
         done
     }
 
@@ -284,7 +300,7 @@ impl Management {
         if let [only] = stages {
             return Some(*only);
         }
-        let api = self.gateway.calls.api_of(id)?;
+        let api = self.gateway.calls.stage_of(id)?.api;
         stages.iter().copied().find(|stage| stage.identity.api_id == api)
     }
 

@@ -1,5 +1,6 @@
 //! `DeploymentService` creates and changes APIs in a running cluster.
 
+mod addresses;
 mod beside_files;
 mod cells;
 mod changes;
