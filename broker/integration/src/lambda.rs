@@ -57,12 +57,11 @@ impl AwsClient {
             200 | 202 | 204 => Ok(Invoked::Returned(answer.body)),
             status => {
                 let text = format!("{}: {status}: {}", function.as_str(), excerpt(&answer.body));
-                // The call was rejected before the function ran. A proxy may send 408 later.
-                let is_refusal = matches!(status, 400..=499) && status != 408;
-                Err(if is_refusal {
-                    CallError::Declined(text)
-                } else {
-                    CallError::Interrupted(text)
+                Err(match status {
+                    404 => CallError::Declined(text),
+                    // A proxy may send 408 after the function has begun.
+                    400..500 if status != 408 => CallError::NotInvoked { status, text },
+                    _ => CallError::Interrupted(text),
                 })
             }
         }

@@ -47,9 +47,12 @@ pub enum CallError {
     /// The connection broke, or a server in front of the handler failed.
     #[error("{0}")]
     Interrupted(String),
-    /// Lambda or a gRPC server has rejected the call, for example because it lacks the handler.
+    /// Lambda or a gRPC server lacks the handler.
     #[error("{0}")]
     Declined(String),
+    /// Lambda has rejected the call before the function ran. `text` quotes the response.
+    #[error("{text}")]
+    NotInvoked { status: u16, text: String },
     /// A Lambda function or a gRPC handler ran and failed.
     #[error("{0}")]
     FunctionError(String),
@@ -163,6 +166,8 @@ impl CallError {
             Self::TimedOut(_) => (Unknown, Reason::TimedOut, 504),
             Self::Interrupted(_) => (Unknown, Reason::Interrupted, 502),
             Self::Declined(_) => (Answered, Reason::Unreachable, 502),
+            Self::NotInvoked { status: 403, .. } => (Answered, Reason::Status(403), 500),
+            Self::NotInvoked { status, .. } => (Answered, Reason::Status(status), 502),
             Self::FunctionError(_) => (Answered, Reason::FunctionError, 502),
             Self::Unreadable(_) => (Answered, Reason::InvalidResponse, 502),
             Self::BadAnswer(_) => (Answered, Reason::InvalidResponse, 500),
@@ -184,6 +189,8 @@ impl<'a> CallEnd<'a> {
     /// The status of the response, or the error if there is no status.
     pub fn status(self) -> Result<u16, &'a CallError> {
         self.result.or_else(|error| match error.reason() {
+            // The status is not the function's, so metrics and alerts count a failed call.
+            _ if matches!(error, CallError::NotInvoked { .. }) => Err(error),
             FailureReason::Status(status) => Ok(status),
             _ => Err(error),
         })

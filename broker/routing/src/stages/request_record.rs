@@ -29,6 +29,8 @@ const SLOW: Duration = Duration::from_millis(2500);
 const SIGNATURE_ADVICE: &str = "If all calls get 401, compare the signing secrets and the clocks";
 /// Replaces a response, which may quote a client. All readers see the errors of a status.
 const SERVICE_ADVICE: &str = "answered by the AWS service. The node's log has the response";
+const LAMBDA_ADVICE: &str = "Lambda did not run the function. 403 means wrong credentials or \
+                             permissions, and 429 throttling. The node's log has the response";
 
 pub struct StageLog {
     pub log: Arc<AccessLog>,
@@ -172,8 +174,10 @@ impl<'a> RequestRecord<'a> {
             Err(CallError::NoTemplate) => route.metrics.client_errors.increment(1),
             Err(_) => route.metrics.execution_errors.increment(1),
         }
-        if let Err(CallError::ServiceError { .. }) = called {
-            self.cause = Some(SERVICE_ADVICE);
+        match called {
+            Err(CallError::ServiceError { .. }) => self.cause = Some(SERVICE_ADVICE),
+            Err(CallError::NotInvoked { .. }) => self.cause = Some(LAMBDA_ADVICE),
+            Ok(_) | Err(_) => (),
         }
         self.called = Some(Called {
             metrics: &route.metrics,
