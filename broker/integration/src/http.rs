@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use http_body_util::Full;
+use hyper::Request;
 use hyper::header::{HeaderName, HeaderValue};
-use hyper::{Method, Request};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use posthorn_api_gateway::event::context::Origin;
 use posthorn_api_gateway::event::proxy::Event;
@@ -177,10 +177,6 @@ impl HttpTarget<'_> {
         let HttpAddress { method, uri } = self.address;
         let uri = uri.fill(&mapped.path, query, &mapped.query).map_err(not_mapped)?;
         let mut request = Request::builder().method(method).uri(uri);
-        if body.is_empty() && matches!(*method, Method::POST | Method::PUT | Method::PATCH) {
-            // RFC 9110 section 8.6. Some servers answer 411 without it.
-            request = request.header("content-length", 0);
-        }
         let key = caller.idempotency_key.map(|key| ("idempotency-key", key));
         for (name, value) in with_defaults(headers.iter().copied().chain(key), &mapped.headers) {
             let name = HeaderName::from_bytes(name.as_bytes());

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
-use hyper::{HeaderMap, Request, Uri};
+use hyper::body::Body as _;
+use hyper::header::{CONTENT_LENGTH, HeaderValue};
+use hyper::{HeaderMap, Method, Request, Uri};
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
@@ -106,7 +108,12 @@ impl HttpClient {
         let uri = request.uri().clone();
         let connection = capture_connection(&mut request);
         let mut attempt = Attempt { attempts, connection, reach: None };
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        if body.is_end_stream() && matches!(head.method, Method::POST | Method::PUT | Method::PATCH)
+        {
+            // RFC 9110 section 8.6. Some servers answer 411 without it.
+            head.headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
+        }
         let begin = |body| self.client.request(Request::from_parts(head, body));
         let response = gate::send(gate, body, begin).await?.map_err(|error| {
             let text = format!("{}: {}", origin(&uri), root_cause(&error));
@@ -208,7 +215,7 @@ pub(super) fn with_defaults<'a>(
 }
 
 fn owned(headers: &HeaderMap) -> Vec<(String, String)> {
-    let own = |(name, value): (&hyper::header::HeaderName, &hyper::header::HeaderValue)| {
+    let own = |(name, value): (&hyper::header::HeaderName, &HeaderValue)| {
         (name.as_str().to_owned(), text::decode(value.as_bytes()).into_owned())
     };
     headers.iter().map(own).collect()

@@ -143,6 +143,16 @@ async fn slow_functions_leave_connections_for_another_function() {
     assert_eq!(client.text().await, "ok");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_post_to_an_aws_service_has_a_length_even_without_a_body() {
+    let sns = Server::start(|_| Reply::new(200, "", "")).await;
+    let apis = backend_api("arn:aws:apigateway:us-east-1:sns:action/Publish")
+        .replace("HTTP_EVENT", "AWS, integration_responses: { $default: {} }");
+    let cluster = with_aws(Cluster::of(1), &sns.url()).apis(apis).start().await;
+    let _client = cluster.client(0).await;
+    assert_eq!(sns.request().await.header("content-length"), Some("0"));
+}
+
 /// The backend takes four calls at once, and never responds to `$disconnect`.
 async fn with_pending_disconnects(count: u32) -> (Cluster, Server) {
     let server =
