@@ -45,7 +45,7 @@ pub struct IssuerKeys {
     cache: Mutex<KeyCache>,
     /// Number of completed fetches.
     fetched: watch::Sender<u64>,
-    /// Why the last fetch failed.
+    /// Why the last fetch failed. Empty if it succeeded.
     fault: Mutex<String>,
     /// The keys to use if a fetch fails.
     kept: Mutex<Option<KeySet>>,
@@ -172,8 +172,12 @@ impl IssuerKeys {
         let kept = |error| self.kept.lock().clone().map(|keys| (keys, FILE_AGE)).ok_or(error);
         match parsed.or_else(kept) {
             Ok((keys, age_max)) => {
-                let (usable, skipped) = keys.counts();
-                info!(source = %self.source, usable, skipped, "fetched the keys of an issuer");
+                let has_recovered = !std::mem::take(&mut *self.fault.lock()).is_empty();
+                let previous = self.cache.lock().latest(Instant::now());
+                if has_recovered || previous.as_deref() != Some(&keys) {
+                    let (usable, skipped) = keys.counts();
+                    info!(source = %self.source, usable, skipped, "fetched the keys of an issuer");
+                }
                 self.cache.lock().on_fetched(Instant::now(), keys, age_max);
             }
             Err(error) => {

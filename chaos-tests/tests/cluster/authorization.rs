@@ -151,6 +151,7 @@ async fn a_valid_token_is_accepted_and_its_claims_reach_the_backend() {
     let (payload, _) = rest.split_once('.').unwrap();
     let refused = [
         ("the client sent no token", String::new(), 401),
+        ("an unknown key", format!("eyJhbGciOiJSUzI1NiIsImtpZCI6Im5ldyJ9.{rest}"), 401),
         ("the token has expired", not(json!({ "exp": now_s() - 60 })), 401),
         ("the token is malformed", "nonsense".to_owned(), 401),
         ("the claim `exp` has the wrong type", not(json!({ "exp": null })), 401),
@@ -169,8 +170,8 @@ async fn a_valid_token_is_accepted_and_its_claims_reach_the_backend() {
     let refused = cluster.handshake("/dev", &[]).await.err().unwrap();
     assert_eq!(refused.body["message"], "Unauthorized");
     assert!(refused.headers.contains_key("content-length"));
-    cluster.await_log(0, "the token has expired").await;
-    let log = cluster.await_log(0, "fetched the keys of an issuer").await;
+    let log = cluster.await_log(0, "the token has expired").await;
+    assert_eq!(log.matches("fetched the keys").count(), 1, "unchanged keys are not logged");
     assert!(!log.contains(payload), "tokens are not logged");
     let says_why = |line: &str| line.contains(" INFO ") && line.contains("the token has expired");
     assert!(log.lines().any(says_why), "{log}");
