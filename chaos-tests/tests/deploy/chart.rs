@@ -29,9 +29,13 @@ struct Release(Objects);
 impl Release {
     /// `settings` are the argument of Helm's `--set`.
     async fn with(settings: &str) -> Release {
+        Release::with_flags(&["--set", settings]).await
+    }
+
+    async fn with_flags(flags: &[&str]) -> Release {
         let kubernetes = tools::kubernetes().await;
         let mut helm = kubernetes.command("helm");
-        helm.args(["template", "posthorn", "--set", settings]).arg(deploy("helm/posthorn"));
+        helm.args(["template", "posthorn"]).args(flags).arg(deploy("helm/posthorn"));
         helm.arg("--values").arg(deploy("kubernetes/values.yaml"));
         Release(objects(&succeed(&mut helm).await))
     }
@@ -350,6 +354,16 @@ async fn the_validation_and_the_test_start_wherever_the_nodes_can() {
     shared["affinity"].as_object_mut().unwrap().remove("podAntiAffinity");
     for (key, value) in &shared {
         assert_eq!([&job["spec"][key], &test["spec"][key]], [value; 2], "{key}");
+    }
+}
+
+#[tokio::test]
+async fn a_rendering_without_hooks_has_nothing_that_kubectl_cannot_update() {
+    for (flag, expected) in [("--skip-tests", &["Job"][..]), ("--no-hooks", &[])] {
+        let release = Release::with_flags(&["--set", "test.secretName=keys", flag]).await;
+        let kinds = release.0.keys().map(|(kind, _)| kind.as_str());
+        let immutable: Vec<_> = kinds.filter(|kind| matches!(*kind, "Job" | "Pod")).collect();
+        assert_eq!(immutable, expected, "{flag}");
     }
 }
 
