@@ -5,6 +5,7 @@
 //! Every scenario has limits on counts and time, and its cluster ends with it.
 
 mod cells;
+mod churn;
 mod client;
 mod comparison;
 mod connects;
@@ -105,6 +106,8 @@ enum Scenario {
     Messages,
     /// Memory used by an idle connection.
     Idle,
+    /// Two million clients that come and go. Fails unless the memory of the nodes levels off.
+    Churn,
     /// Recovery time after a node is killed.
     Recovery,
     /// Connections that clients can return to: the cost of a second copy, and how long clients are away when nodes
@@ -140,7 +143,7 @@ enum Scenario {
     /// The process of `peers` with servers that do nothing.
     #[value(hide = true)]
     Floor,
-    /// All scenarios but `overload`, `peers`, `history`, `instructions`, `large-node`, `many-nodes` and `entries`, one after the other.
+    /// All scenarios but `churn`, `overload`, `peers`, `history`, `instructions`, `large-node`, `many-nodes` and `entries`, one after the other.
     All,
 }
 
@@ -227,8 +230,8 @@ async fn run_all(scenarios: Vec<Scenario>, arguments: &Arguments) -> ExitCode {
         eprintln!("{name} ...");
         let time_max = match scenario {
             _ if size::is_smoke() => SCENARIO_TIME_MAX,
-            // It ends when it makes no progress.
-            Scenario::LargeNode => Duration::MAX,
+            // They end when they make no progress.
+            Scenario::LargeNode | Scenario::Churn => Duration::MAX,
             Scenario::ManyNodes
             | Scenario::Entries
             | Scenario::Overload
@@ -278,6 +281,7 @@ async fn run(
         Scenario::ManyNodes => return many_nodes::run(connections, nodes, figures).await,
         Scenario::Entries => return entries::run(arguments.entries, figures).await,
         Scenario::LargeNode => return Ok(large_node::run(arguments.large_node, figures).await?),
+        Scenario::Churn => return Ok(churn::run(figures).await?),
         Scenario::Overload => return overload::run(figures).await,
         Scenario::Hold | Scenario::Serve | Scenario::Floor | Scenario::All => Vec::new(),
     };
