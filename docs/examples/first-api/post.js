@@ -1,5 +1,5 @@
 // @ts-check
-// Sends a message to a client by gRPC, with retries: node post.js CONNECTION_ID TEXT
+// Sends a message to clients by gRPC, with retries: node post.js CONNECTION_ID... TEXT
 const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { promisify } = require("node:util");
@@ -17,17 +17,20 @@ const nodes = ["127.0.0.1:8101", "127.0.0.1:8091", "127.0.0.1:8081"].map((addres
   const client = new ConnectionService(address, grpc.credentials.createInsecure());
   return { postToConnection: promisify(client.PostToConnection.bind(client)) };
 });
+let lastWorkingNode = nodes[0];
 
 /** @param {string} connectionId @param {string} text */
 async function post(connectionId, text) {
   const request = { connectionId, text, idempotencyKey: randomUUID() };
   const giveUpAt = Date.now() + 30_000;
+  const first = nodes.indexOf(lastWorkingNode);
   for (let attempt = 1; ; attempt++) {
-    const node = nodes[(attempt - 1) % nodes.length];
+    const node = nodes[(first + attempt - 1) % nodes.length];
     const metadata = new grpc.Metadata();
     metadata.set("posthorn-attempt", String(attempt));
     try {
       await node.postToConnection(request, metadata, { deadline: Date.now() + 2000 });
+      lastWorkingNode = node;
       return "accepted";
     } catch (/** @type {any} */ error) {
       if (error.code === NOT_FOUND) return "gone";
@@ -38,7 +41,24 @@ async function post(connectionId, text) {
   }
 }
 
-post(process.argv[2], process.argv[3]).then(console.log, (error) => {
-  console.error(error.message);
-  process.exitCode = 1;
+/** @param {string[]} connectionIds @param {string} text */
+async function broadcast(connectionIds, text) {
+  const outcomes = new Array(connectionIds.length);
+  const queue = connectionIds.entries();
+  const worker = async () => {
+    for (const [index, id] of queue) outcomes[index] = await post(id, text).catch((error) => error);
+  };
+  await Promise.all(Array.from({ length: 100 }, worker));
+  return outcomes;
+}
+
+broadcast(process.argv.slice(2, -1), process.argv[process.argv.length - 1]).then((outcomes) => {
+  for (const outcome of outcomes) {
+    if (outcome instanceof Error) {
+      console.error(outcome.message);
+      process.exitCode = 1;
+    } else {
+      console.log(outcome);
+    }
+  }
 });
