@@ -80,6 +80,44 @@ impl ControlGroup {
         group
     }
 
+    /// Creates a group in which the kernel kills a process that needs more memory than this.
+    ///
+    /// # Panics
+    ///
+    /// If the group cannot be created.
+    pub fn with_memory(bytes_max: u64) -> ControlGroup {
+        let limit = bytes_max.to_string();
+        if !is_version_1() {
+            let group = ControlGroup::make("memory");
+            group.set("memory.max", &limit);
+            return group;
+        }
+        // Below the group of this process, its limit still applies.
+        let groups = fs::read_to_string("/proc/self/cgroup").expect("the groups can be read");
+        let own = groups.lines().find_map(|line| Some(line.split_once(":memory:")?.1));
+        let group = ControlGroup::make(&format!("memory{}", own.unwrap_or_default()));
+        group.set("memory.limit_in_bytes", &limit);
+        // Version 1 counts the buffers of sockets separately, and only if they have a limit.
+        group.set("memory.kmem.tcp.limit_in_bytes", &limit);
+        group
+    }
+
+    /// The most memory that the group has used, including the buffers of its sockets.
+    pub fn memory_peak_bytes(&self) -> u64 {
+        let bytes = |file| self.get(file).parse::<u64>().expect("the kernel prints a number");
+        if is_version_1() {
+            bytes("memory.max_usage_in_bytes") + bytes("memory.kmem.tcp.max_usage_in_bytes")
+        } else {
+            bytes("memory.peak")
+        }
+    }
+
+    /// A command that runs its arguments in the group.
+    pub fn wrapper(&self) -> Vec<String> {
+        let processes = self.folder.join("cgroup.procs").display().to_string();
+        ["sh", "-c", "echo $$ >\"$0\" && exec \"$@\"", &processes].map(str::to_owned).into()
+    }
+
     fn make(controller: &str) -> ControlGroup {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let number = MADE.fetch_add(1, Ordering::Relaxed);

@@ -96,22 +96,26 @@ pub async fn node(name: &str) -> Node {
     Node { folder: folder.await }
 }
 
-/// Returns an environment with this package from Maven Central and all that it needs, such as
+/// Returns an environment with these packages from Maven Central and all that they need, such as
 /// `com.azure:azure-messaging-webpubsub:1.4.0`.
 ///
 /// # Panics
 ///
-/// If the package cannot be installed.
-pub async fn java(package: &str) -> Java {
-    let folder = environment("java", package, async |folder| {
+/// If the packages cannot be installed.
+pub async fn java(packages: &[&str]) -> Java {
+    let dependency = |package: &&str| {
+        let parts = ["groupId", "artifactId", "version"].into_iter().zip(package.split(':'));
+        let elements: String =
+            parts.map(|(name, part)| format!("<{name}>{part}</{name}>")).collect();
+        format!("<dependency>{elements}</dependency>")
+    };
+    let dependencies: String = packages.iter().map(dependency).collect();
+    let folder = environment("java", &dependencies, async |folder| {
         fs::create_dir_all(folder).map_err(|error| error.to_string())?;
-        let mut parts = package.split(':');
-        let mut element = |name: &str| format!("<{name}>{}</{name}>", parts.next().unwrap_or("?"));
-        let dependency = ["groupId", "artifactId", "version"].map(&mut element).concat();
         let project = format!(
             "<project><modelVersion>4.0.0</modelVersion><groupId>posthorn</groupId>\
              <artifactId>tests</artifactId><version>1</version>\
-             <dependencies><dependency>{dependency}</dependency></dependencies></project>"
+             <dependencies>{dependencies}</dependencies></project>"
         );
         let file = folder.join("pom.xml");
         fs::write(&file, project).map_err(|error| error.to_string())?;
@@ -216,8 +220,12 @@ impl Java {
     /// when dropped.
     pub fn command(&self) -> Command {
         let mut command = command("java");
-        command.arg("--class-path").arg(self.folder.join("*"));
+        command.arg("--class-path").arg(self.class_path());
         command
+    }
+
+    pub fn class_path(&self) -> PathBuf {
+        self.folder.join("*")
     }
 }
 

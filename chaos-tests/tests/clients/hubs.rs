@@ -57,7 +57,7 @@ async fn the_sdks_for_python_use_every_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdk_for_java_calls_every_node() {
     let cluster = hub_cluster(3).start().await;
-    let mut command = tools::java("com.azure:azure-messaging-webpubsub:1.4.0").await.command();
+    let mut command = tools::java(&["com.azure:azure-messaging-webpubsub:1.4.0"]).await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/Server.java"));
     run(command, &cluster).await;
 }

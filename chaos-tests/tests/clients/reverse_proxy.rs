@@ -1,21 +1,16 @@
 //! nginx and HAProxy with the configurations of the documentation, and the failures of nodes that every recipe must survive.
 
-use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
+#[path = "../shared/proxy.rs"]
+mod proxy;
+
+use std::net::TcpListener;
 
 use posthorn_chaos::cluster::{Cluster, own_ip};
-use posthorn_chaos::{eventually, tools};
-use tokio::net::TcpStream;
-use tokio::process::Child;
+
+pub use self::proxy::Proxy;
 
 pub const NGINX: &str = include_str!("../../../docs/examples/nginx.conf");
 pub const HAPROXY: &str = include_str!("../../../docs/examples/haproxy.cfg");
-
-/// Dropping it kills the program.
-pub struct Proxy {
-    pub address: SocketAddr,
-    _process: Child,
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
@@ -53,22 +48,6 @@ impl Proxy {
             .replace(" ssl crt /etc/ssl/chat.both", "\n  balance first")
             .replace(" send-proxy-v2-ssl", "");
         Proxy::documented("haproxy", &config, cluster).await
-    }
-
-    /// Waits until the program listens at `address`.
-    pub async fn start(program: &str, config: &str, folder: &Path, address: SocketAddr) -> Proxy {
-        std::fs::write(folder.join("proxy.conf"), config).unwrap();
-        let mut command = tools::installed(program);
-        match program {
-            "nginx" => command
-                .args(["-p", ".", "-c", "proxy.conf", "-e", "proxy.log", "-g"])
-                .arg("daemon off; master_process off; pid pid;"),
-            _ => command.args(["-q", "-n", "1000", "-f", "proxy.conf"]),
-        };
-        let process = command.current_dir(folder).spawn().unwrap();
-        eventually("the proxy to listen", || async { TcpStream::connect(address).await.ok() })
-            .await;
-        Proxy { address, _process: process }
     }
 }
 

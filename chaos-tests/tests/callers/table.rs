@@ -1,0 +1,79 @@
+//! The scenarios, and the callers that meet each of them. Each cell is a test, such as
+//! `table::burst::fetch`. `.ci/stages` names those of the gate.
+
+use crate::caller::{Library, Load};
+use crate::scenario::{Event, run};
+use crate::site::Route;
+
+/// These frames are so small that a library for HTTP/2 may take them for a flood.
+const TINY: &[usize] = &[1, 5, 20];
+const USUAL: &[usize] = &[200];
+const LARGE: &[usize] = &[32_000];
+const ALL_SIZES: &[usize] = &[1, 100, 4_000, 16_385, 128 * 1024];
+
+macro_rules! table {
+    ($($scenario:ident: $load:expr, $event:ident { $($library:ident $route:ident),+ })+) => {$(
+        mod $scenario {
+            use super::*;
+            $(
+                #[tokio::test(flavor = "multi_thread")]
+                async fn $library() {
+                    run(Library::$library().await, Route::$route, $load, Event::$event).await;
+                }
+            )+
+        }
+    )+};
+}
+
+table! {
+    burst: Load::calls(10_000, USUAL), Nothing {
+        grpc_go Nginx, grpcio Haproxy, grpc_js Plain, grpc_java Tls,
+        fetch Plain, aws_v2 Plain, aws_v3 Tls, boto3 Plain
+    }
+    // With 20,000 open files, a node has fewer sockets for callers than this.
+    short_burst: Load::calls(1_500, USUAL), Nothing {
+        fetch Plain, aws_v2 Nginx
+    }
+    calls_of_all_sizes: Load::calls(640, ALL_SIZES), Nothing {
+        grpc_go Tls, grpcio Plain, grpc_js Nginx, grpc_java Haproxy,
+        fetch Tls, aws_v2 Tls, aws_v3 Nginx, boto3 Haproxy
+    }
+    one_stream: Load::streams(1, 640, ALL_SIZES), Nothing {
+        grpc_go Haproxy, grpcio Tls, grpc_js Plain, grpc_java Nginx
+    }
+    many_streams: Load::streams(64, 50_000, TINY), Nothing {
+        grpc_go Tls, grpcio Nginx, grpc_js Haproxy, grpc_java Plain
+    }
+    stalled_calls: Load::calls(1_000, LARGE), OwnerStalls {
+        grpc_go Plain, grpcio Tls, grpc_js Haproxy, grpc_java Nginx,
+        fetch Nginx, aws_v2 Haproxy, aws_v3 Plain, boto3 Tls
+    }
+    stalled_tiny_posts: Load::streams(4, 48_000, TINY), OwnerStalls {
+        grpc_go Plain, grpcio Plain, grpc_js Tls, grpc_java Haproxy
+    }
+    // The owner's part of these posts exceeds the queue for one node.
+    stalled_large_posts: Load::streams(1, 3_500, LARGE), OwnerStalls {
+        grpc_go Plain, grpc_js Nginx
+    }
+    many_stalled_streams: Load::streams(64, 3_500, LARGE), OwnerStalls {
+        grpcio Plain, grpc_java Tls
+    }
+    // The response to a single call fits into a socket's buffer, so this applies only to streams.
+    unread_responses: Load::streams(1, 100_000, USUAL), CallerStopsReading {
+        grpc_go Plain, grpcio Plain, grpc_js Plain, grpc_java Tls
+    }
+    drained_calls: Load::calls(256, USUAL), NodeDrains {
+        grpc_go Haproxy, grpcio Nginx, grpc_js Plain, grpc_java Plain,
+        fetch Plain, aws_v2 Tls, aws_v3 Haproxy, boto3 Nginx
+    }
+    drained_streams: Load::streams(4, 10_000, USUAL), NodeDrains {
+        grpc_go Plain, grpcio Tls, grpc_js Plain, grpc_java Haproxy
+    }
+    // Only connections for gRPC have a maximum age.
+    aged_calls: Load::calls(256, USUAL), ConnectionsAge {
+        grpc_go Nginx, grpcio Plain, grpc_js Plain, grpc_java Haproxy
+    }
+    aged_streams: Load::streams(4, 10_000, USUAL), ConnectionsAge {
+        grpc_go Tls, grpcio Haproxy, grpc_js Nginx, grpc_java Plain
+    }
+}
