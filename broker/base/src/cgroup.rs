@@ -74,6 +74,21 @@ impl MemoryLimits {
     pub fn are_used_above(&self, percent: u64) -> bool {
         self.0.iter().any(|(folder, names)| is_used_above(folder, names, percent) == Some(true))
     }
+
+    /// Whether the kernel's buffers of sockets take more than this share of a limit.
+    pub fn are_sockets_above(&self, percent: u64) -> bool {
+        self.0.iter().any(|(folder, names)| {
+            let limit = number(folder, names.limit).unwrap_or(LIMIT_MAX);
+            socket_bytes(folder).is_some_and(|bytes| bytes > limit / 100 * percent)
+        })
+    }
+}
+
+fn socket_bytes(folder: &Path) -> Option<u64> {
+    number(folder, "memory.kmem.tcp.usage_in_bytes").or_else(|| {
+        let stat = read_to_string(folder.join("memory.stat")).ok()?;
+        stat.lines().find_map(|line| line.strip_prefix("sock "))?.parse().ok()
+    })
 }
 
 fn is_used_above(folder: &Path, names: &Names, percent: u64) -> Option<bool> {
@@ -118,6 +133,7 @@ mod tests {
             write("memory.stat", &format!("sock 300\n{active} 100\n{inactive} 90\n"));
             let limits = MemoryLimits::below(root.path(), groups);
             assert!(limits.are_used_above(79) && !limits.are_used_above(80), "{groups}");
+            assert!(limits.are_sockets_above(29) && !limits.are_sockets_above(30), "{groups}");
             assert_eq!(limits.bytes_max(), Some(1000));
             assert_eq!(limits.usage(), Some(MemoryUsage { bytes: 800, bytes_max: 1000 }));
             write(limit, "max\n");

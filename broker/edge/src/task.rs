@@ -326,6 +326,7 @@ impl<T: Transport> Task<T> {
 
     fn on_work(&mut self, now: Instant, work: Work) {
         let Work { handled, messages, splice, ping, limits_unsent, close } = work;
+        let limits_unsent = limits_unsent || self.guard.gateway.load().has_full_sockets();
         if let Some(socket) = self.socket.tcp().filter(|_| limits_unsent) {
             tcp::limit_unsent(socket);
         }

@@ -22,6 +22,8 @@ const STUCK_TICKS: u32 = 30 * TICKS_PER_S;
 /// How long a new client waits for a node that is behind.
 const CONNECT_WAIT_TICKS: u32 = 2 * TICKS_PER_S;
 const MEMORY_TICKS: u32 = 3;
+/// The share of a memory limit that the kernel's buffers of sockets may take freely.
+const SOCKETS_PERCENT_MAX: u64 = 10;
 
 pub struct Load {
     pub metrics: LoadMetrics,
@@ -34,6 +36,7 @@ pub struct Load {
     /// 0 if there is no limit.
     memory_percent_max: AtomicU64,
     is_short_of_memory: AtomicBool,
+    has_full_sockets: AtomicBool,
 }
 
 impl Load {
@@ -46,6 +49,7 @@ impl Load {
             unhindered,
             memory_percent_max: 0.into(),
             is_short_of_memory: false.into(),
+            has_full_sockets: false.into(),
         })
     }
 
@@ -70,6 +74,12 @@ impl Load {
 
     pub fn is_short_of_memory(&self) -> bool {
         self.is_short_of_memory.load(Ordering::Relaxed)
+    }
+
+    /// Whether messages should wait in outboxes, which have a budget. The kernel takes megabytes
+    /// for each client that does not read, and charges them to this process's limit.
+    pub fn has_full_sockets(&self) -> bool {
+        self.has_full_sockets.load(Ordering::Relaxed)
     }
 
     pub fn is_overloaded(&self) -> bool {
@@ -120,6 +130,8 @@ impl Load {
                 let percent = self.memory_percent_max.load(Ordering::Relaxed);
                 let is_short = percent > 0 && memory.are_used_above(percent);
                 self.is_short_of_memory.store(is_short, Ordering::Relaxed);
+                let are_full = memory.are_sockets_above(SOCKETS_PERCENT_MAX);
+                self.has_full_sockets.store(are_full, Ordering::Relaxed);
             }
             self.report(&mut was_overloaded);
         }
