@@ -137,7 +137,7 @@ impl Admission {
     pub(super) fn let_in(&self, address: IpAddr, proxies: &Proxies) -> Result<Permits, Refused> {
         let address = (!proxies.trust(address)).then_some(address);
         let socket = self.acquire_socket(&self.sockets, address);
-        if socket.is_err() || self.open_sockets() >= self.limits.load().crowded {
+        if self.open_sockets() >= self.limits.load().crowded {
             self.shortage.notify_waiters();
         }
         match socket.and_then(|socket| Ok((socket, self.handshakes.acquire(address)?))) {

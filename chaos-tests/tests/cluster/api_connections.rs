@@ -1,9 +1,11 @@
 //! Connections to the API: unauthenticated connections do not block authenticated callers. Callers
-//! beyond the limit get a status. Health checks need no credentials, and are limited.
+//! beyond the limit wait or get a status. Health checks need no credentials, and are limited.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
-use futures_util::stream;
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use http_body_util::StreamBody;
 use hyper::Request;
 use hyper::body::{Bytes, Frame};
@@ -14,7 +16,7 @@ use posthorn_chaos::management::Management;
 use posthorn_chaos::process::Launch;
 use posthorn_chaos::{eventually, within};
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -40,13 +42,17 @@ async fn unauthenticated_connections_do_not_block_authenticated_callers() {
         stranger.write_all(preface).await.unwrap();
         strangers.push(stranger);
     }
+    let (open, ended) = tokio::sync::watch::channel(());
     let mut channels = Vec::new();
     let refused = loop {
         let mut channel = within("a connection", cluster.grpc(0)).await;
-        if let Err(refused) = post(&mut channel, &id).await {
-            break refused;
+        // An open stream keeps its connection from being idle.
+        let mut ended = ended.clone();
+        let posts = stream::pending().take_until(async move { ended.changed().await });
+        match within("a stream", channel.post_to_connections(posts)).await {
+            Ok(answers) => channels.push((channel, answers)),
+            Err(refused) => break refused,
         }
-        channels.push(channel);
         assert!(channels.len() < FILES_MAX as usize);
     };
     assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
@@ -59,12 +65,66 @@ async fn unauthenticated_connections_do_not_block_authenticated_callers() {
         cluster.await_value(0, &series, |value| value >= count).await;
     }
     // Connected callers are served. Places of closed connections become free.
-    post(&mut channels[0], &id).await.unwrap();
-    drop(channels);
+    post(&mut channels[0].0, &id).await.unwrap();
+    drop((open, channels));
     eventually("a free place", || async {
         (Management::new(api).post(&path, b"x").await.status == 200).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_burst_beyond_the_limit_is_served_and_its_idle_sockets_make_way() {
+    let builder = Cluster::of(1).launch(Launch { files_max: Some(FILES_MAX), ..Launch::default() });
+    let cluster = builder.start().await;
+    let mut client = cluster.client(0).await;
+    let id = client.id().await;
+    // Like an event loop, it opens all sockets before it writes.
+    let mut pool = Vec::new();
+    for _ in 0..100 {
+        pool.push(TcpStream::connect(cluster.node(0).at("api")).await.unwrap());
+    }
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    for head in join_all(pool.iter_mut().map(|socket| post_by_http(socket, &id))).await {
+        assert!(head.starts_with("HTTP/1.1 200"), "{head:?}");
+    }
+    let mut backends = Vec::new();
+    for _ in 0..16 {
+        let mut channel = within("a connection", cluster.grpc(0)).await;
+        let answers = within("a stream", channel.post_to_connections(stream::pending())).await;
+        backends.push((channel, answers.unwrap()));
+    }
+    let closed = "posthorn_api_idle_connections_closed_total";
+    cluster.await_value(0, closed, |count| count > 0.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_sockets_of_backends_make_way_for_clients_with_a_status() {
+    let edge = "edge: { listen: \"{ip}:0\", connections_api: anyone, connections_max: 2 }";
+    let cluster = Cluster::of(1).settings(edge).start().await;
+    let mut client = cluster.client(0).await;
+    let id = client.id().await;
+    let mut idle = TcpStream::connect(cluster.node(0).at("edge")).await.unwrap();
+    assert!(post_by_http(&mut idle, &id).await.starts_with("HTTP/1.1 200"));
+    eventually("room for a client", || async { cluster.try_client(0).await.ok() }).await;
+    assert!(post_by_http(&mut idle, &id).await.starts_with("HTTP/1.1 503"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten minutes"]
+async fn idle_connections_outlast_those_of_load_balancers() {
+    let edge = "edge: { listen: \"{ip}:0\", connections_api: anyone }";
+    let cluster = &Cluster::of(1).settings(edge).start().await;
+    let reuse = |listener| async move {
+        let mut socket = TcpStream::connect(cluster.node(0).at(listener)).await.unwrap();
+        for pause_s in [0, 601] {
+            tokio::time::sleep(Duration::from_secs(pause_s)).await;
+            let mut client = cluster.client(0).await;
+            let head = post_by_http(&mut socket, &client.id().await).await;
+            assert!(head.starts_with("HTTP/1.1 200"), "{listener}: {head:?}");
+        }
+    };
+    tokio::join!(reuse("api"), reuse("edge"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -122,4 +182,18 @@ async fn health_checks_are_limited_in_size_number_and_time() {
 
 async fn post(channel: &mut ConnectionServiceClient<Channel>, id: &str) -> Result<(), Status> {
     within("an answer", channel.post_to_connection(posthorn_chaos::post(id, "x"))).await.map(drop)
+}
+
+/// The head of the response, as far as it has arrived before the end of the connection.
+async fn post_by_http(socket: &mut TcpStream, id: &str) -> String {
+    let headers = "host: localhost\r\ncontent-length: 1";
+    let request = format!("POST /dev/@connections/{id} HTTP/1.1\r\n{headers}\r\n\r\nx");
+    socket.write_all(request.as_bytes()).await.unwrap();
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n")
+        && let Ok(byte) = within("a response", socket.read_u8()).await
+    {
+        head.push(byte.into());
+    }
+    head
 }

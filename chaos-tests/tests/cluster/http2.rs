@@ -16,6 +16,7 @@ use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::{post, within};
+use posthorn_proto::v1::FailureReason;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -280,7 +281,7 @@ async fn a_draining_node_still_answers_callers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_crosses_the_last_goaway_does_not_break_an_earlier_call() {
+async fn a_call_that_crosses_a_goaway_is_answered_and_breaks_no_other() {
     let mut cluster = Cluster::of(1).start().await;
     let (mut reader, mut writer) = open(cluster.node(0).at("api"), &[]).await;
     let call = |stream| frame(HEADERS, END_HEADERS, stream, &block_of(&[]));
@@ -291,16 +292,91 @@ async fn a_call_that_crosses_the_last_goaway_does_not_break_an_earlier_call() {
     assert_eq!(reader.reset().await, Some(0));
     let ping = reader.frame().await.unwrap();
     assert_eq!(ping.kind, PING);
-    // The order in which gRPC's C library writes these.
-    let frames = [
-        frame(PING, ACK, 0, &ping.payload),
-        call(3),
-        frame(WINDOW_UPDATE, 0, 3, &5_u32.to_be_bytes()),
-        frame(DATA, END_STREAM, 1, &prefixed(0, &encoded("AAAAAAAAAAAAAAAAAAAAAA", "x"))),
-    ];
-    writer.write_all(&frames.concat()).await.unwrap();
-    while reader.frame().await.expect("the first call gets its response").kind != HEADERS {}
+    // The order in which gRPC's C library writes these. The last header arrives in two reads.
+    let update = frame(WINDOW_UPDATE, 0, 3, &5_u32.to_be_bytes());
+    let first = [frame(PING, ACK, 0, &ping.payload), call(3), update[..5].to_vec()];
+    writer.write_all(&first.concat()).await.unwrap();
+    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    let body = |stream| frame(DATA, END_STREAM, stream, &prefixed(0, &encoded("no ID", "x")));
+    writer.write_all(&[update[5..].to_vec(), body(1), body(3)].concat()).await.unwrap();
+    for _ in 0..2 {
+        while reader.frame().await.expect("each call gets its response").kind != HEADERS {}
+    }
+    drop((reader, writer));
     assert!(node.wait().await.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn small_and_empty_frames_of_rejected_calls_do_not_end_their_connection() {
+    let cluster = Cluster::of(1).start().await;
+    let (mut reader, mut writer) = open(cluster.node(0).at("api"), &[]).await;
+    let block = block_at("/no.Service/Method", &[]);
+    for stream in (1..400).step_by(2) {
+        let data = |bytes: &[u8]| frame(DATA, 0, stream, bytes);
+        let call = [frame(HEADERS, END_HEADERS, stream, &block), data(b"x"), data(b"")];
+        writer.write_all(&call.concat()).await.unwrap();
+        while reader.frame().await.expect("the connection stays open").kind != HEADERS {}
+        writer.write_all(&data(b"x").repeat(100)).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_beyond_the_memory_are_rejected_and_other_connections_are_served() {
+    let cluster = Cluster::of(1).start().await;
+    let mut client = cluster.client(0).await;
+    let id = client.id().await;
+    let large = "x".repeat(128 * 1024);
+    let prefix = &prefixed(0, large.as_bytes())[..5];
+    let begin = |stream| {
+        [frame(HEADERS, END_HEADERS, stream, &block_of(&[])), frame(DATA, 0, stream, prefix)]
+            .concat()
+    };
+    let calls: Vec<u8> = (1..2000).step_by(2).flat_map(begin).collect();
+    let mut held = Vec::new();
+    for _ in 0..2 {
+        let (reader, mut writer) = open(cluster.node(0).at("api"), &[]).await;
+        writer.write_all(&calls).await.unwrap();
+        held.push((reader, writer));
+    }
+    cluster.await_value(0, "posthorn_api_calls_busy_total", |count| count > 600.0).await;
+    assert_eq!(cluster.await_failures(0, 1).await[0].0, FailureReason::QueueFull);
+    cluster.post(0, &id, &large).await.unwrap();
+    assert!(client.text().await == large);
+    drop(held);
+    cluster.await_metric(0, "posthorn_api_call_bytes", 0.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bodies_that_have_not_arrived_and_idle_streams_leave_room_for_other_calls() {
+    let cluster = Cluster::of(1).start().await;
+    let mut client = cluster.client(0).await;
+    let path = format!("/dev/@connections/{}", client.id().await);
+    let api = cluster.node(0).at("api");
+    let by_json = |path: &str| {
+        let line = [(":method", "POST"), (":scheme", "http"), (":authority", "localhost")];
+        [literals(&line), literals(&[(":path", path), ("content-type", "application/json")])]
+            .concat()
+    };
+    let mut held = Vec::new();
+    let mut begin_calls = async |block: Vec<u8>, count: u32| {
+        let (mut reader, mut writer) = open(api, &[]).await;
+        let calls = (0..count).flat_map(|index| frame(HEADERS, END_HEADERS, 2 * index + 1, &block));
+        let frames = [calls.collect(), frame(PING, 0, 0, b"accepted")].concat();
+        writer.write_all(&frames).await.unwrap();
+        while reader.frame().await.expect("the connection stays open").kind != PING {}
+        held.push((reader, writer));
+    };
+    let busy = "posthorn_api_calls_busy_total";
+    begin_calls(by_json("/posthorn.v1.GroupService/PublishBatch"), 300).await;
+    // More than the limit of streams, which a new connection does not know yet.
+    begin_calls(by_json(&path), 2500).await;
+    assert_eq!(Management::new(api).post(&path, b"x").await.status, 200);
+    assert_eq!(cluster.metric(0, busy).await, Some(0.0));
+    for _ in 0..9 {
+        begin_calls(block_at(&format!("{SERVICE}/PostToConnections"), &[]), 600).await;
+    }
+    cluster.await_value(0, busy, |count| count > 1500.0).await;
+    assert_eq!(Management::new(api).post(&path, &vec![b'x'; 128 * 1024]).await.status, 200);
 }
 
 /// Sends a flood and then a Ping. Returns an error, with its code, if the connection ended before the Pong.
@@ -393,7 +469,9 @@ struct Frame {
 
 /// Opens an HTTP/2 connection with these settings.
 async fn open(api: SocketAddr, settings: &[u8]) -> (Reader, OwnedWriteHalf) {
-    let (reader, mut writer) = TcpStream::connect(api).await.unwrap().into_split();
+    let socket = TcpStream::connect(api).await.unwrap();
+    socket.set_nodelay(true).unwrap();
+    let (reader, mut writer) = socket.into_split();
     let settings = frame(SETTINGS, 0, 0, settings);
     let preface =
         [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &settings[..], &frame(SETTINGS, ACK, 0, b"")];

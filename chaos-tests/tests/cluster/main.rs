@@ -8,6 +8,7 @@ mod api_connections;
 mod api_metrics;
 mod authorization;
 mod backend_failures;
+mod backpressure;
 mod bad_input;
 mod balance;
 mod bans;

@@ -1,9 +1,11 @@
-//! Limits for the memory of an idle connection, so that no change doubles it unnoticed.
+//! Limits for the memory of an idle connection and of a queued post, so that no change doubles it
+//! unnoticed.
 
 use posthorn_chaos::certificates::Authority;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
+use posthorn_chaos::management::Management;
 use posthorn_chaos::processors;
 use rustls::version::TLS13;
 
@@ -33,6 +35,27 @@ async fn an_idle_connection_over_tls_takes_little_memory() {
     };
     let bytes = idle_bytes(&cluster, connect, 8192).await;
     println!("a connection over TLS: {bytes} bytes");
+}
+
+#[tokio::test]
+async fn a_small_queued_post_keeps_no_read_buffer() {
+    const POSTS: u64 = 3000;
+    let cluster = Cluster::of(1).start().await;
+    let mut client = cluster.client(0).await;
+    let path = format!("/dev/@connections/{}", client.id().await);
+    client.stop_reading();
+    let api = Management::new(cluster.node(0).at("api"));
+    let queued = async || cluster.metric(0, "posthorn_outbox_bytes").await.unwrap();
+    let large = vec![b'x'; 100_000];
+    while queued().await < 200_000.0 {
+        assert_eq!(api.post(&path, &large).await.status, 200);
+    }
+    let before = cluster.node(0).anonymous_kib();
+    for _ in 0..POSTS {
+        assert_eq!(api.post(&path, &[b'x'; 200]).await.status, 200);
+    }
+    let bytes = cluster.node(0).anonymous_kib().saturating_sub(before) * 1024 / POSTS;
+    assert!(bytes < 2000, "{bytes} bytes for each post");
 }
 
 /// The memory that the node takes for each idle connection, once that is at most `bytes_max`.

@@ -58,7 +58,7 @@ where
         last: LastRequest::of(&request),
         charge: charge.clone(),
         stream: request.into_inner(),
-        answers,
+        answers: answers.clone(),
         leaving: async move { draining.leaving().await }.boxed(),
     };
     let answer = move |queued: Result<Queued<A>, Status>| {
@@ -66,16 +66,30 @@ where
         let _ = &charge;
         queued?.answer.ok_or_else(|| ApiError::from(DeliverError::Unknown).into())
     };
-    responses::of_task(queue, task(requests)).map(answer).boxed()
+    let task = task(requests);
+    // A request that still waits must not be sent after its caller has left, and perhaps repeated it.
+    let task = async move {
+        tokio::select! {
+            biased;
+            () = answers.closed() => Ok(()),
+            ended = task => ended,
+        }
+    };
+    responses::of_task(queue, task).map(answer).boxed()
 }
 
 impl<Q: prost::Message + Default, A> Requests<Q, A> {
+    /// The charge for the last request. Otherwise it ends when the next is read.
+    pub(crate) fn take_charge(&self) -> Option<Charge> {
+        self.charge.as_ref()?.take_message()
+    }
+
     /// None if the caller has sent all. Must not be called again after an error.
     pub(crate) async fn next(&mut self) -> Result<Option<(Q, Answer<A>)>, Status> {
         let left = |_| Status::cancelled("the caller has left");
         let mut charge = None;
         if let Some(call) = &self.charge {
-            call.on_message_passed();
+            drop(call.take_message());
             let places = self.answers.max_capacity();
             if places - self.answers.capacity() >= UNCHARGED_ANSWERS {
                 charge = call.account.charge_optional(ANSWER_BYTES);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::http::{Extensions, HeaderMap, header};
+use axum::http::Extensions;
 use parking_lot::Mutex;
 use posthorn_engine::gateway::Gateway;
 use posthorn_types::limits::call_memory::{Account, Charge};
@@ -13,6 +13,8 @@ use crate::checks::slot::Slot;
 
 /// The headers, tasks and buffers of a call.
 const CALL_BYTES: usize = 16 * 1024;
+/// The same for a stream, with a small request and its first answers.
+const STREAM_BYTES: usize = 48 * 1024;
 /// The memory may be held by requests that cannot arrive whole, because they share a connection
 /// with the waiting stream. So it must not wait forever.
 const STREAM_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -34,13 +36,27 @@ impl CallCharge {
         request: &Extensions,
         bytes: usize,
     ) -> Result<CallCharge, DeliverError> {
-        let new_account = || gateway.calls.memory.account();
-        let account = match request.get::<Arc<Slot>>() {
-            Some(slot) => slot.account.get_or_init(new_account).clone(),
-            // A connection to the edge has one call at a time.
-            None => new_account(),
-        };
-        let call = account.charge(CALL_BYTES + bytes).ok_or_else(|| reject(gateway))?;
+        CallCharge::open(gateway, request, |account| account.charge(CALL_BYTES + bytes))
+    }
+
+    /// Streams may stay open forever, so they leave the last of the memory to requests.
+    pub(crate) fn of_stream(
+        gateway: &Arc<Gateway>,
+        request: &Extensions,
+    ) -> Result<CallCharge, DeliverError> {
+        CallCharge::open(gateway, request, |account| match gateway.calls.memory.is_short() {
+            true => account.charge_optional(STREAM_BYTES),
+            false => account.charge(STREAM_BYTES),
+        })
+    }
+
+    fn open(
+        gateway: &Arc<Gateway>,
+        request: &Extensions,
+        charge: impl FnOnce(&Arc<Account>) -> Option<Charge>,
+    ) -> Result<CallCharge, DeliverError> {
+        let account = account_of(gateway, request);
+        let call = charge(&account).ok_or_else(|| reject(gateway))?;
         Ok(CallCharge { gateway: gateway.clone(), account, _call: call, message: Mutex::default() })
     }
 
@@ -63,19 +79,22 @@ impl CallCharge {
         }
     }
 
-    /// A stream has passed its message on to a queue with its own limit.
-    pub(crate) fn on_message_passed(&self) {
-        *self.message.lock() = None;
+    /// The charge for the latest message, which its stream has passed on.
+    pub(crate) fn take_message(&self) -> Option<Charge> {
+        self.message.lock().take()
     }
 }
 
-/// The most that a body with these headers can hold, once it is decoded.
-pub(crate) fn announced_bytes(headers: &HeaderMap, bytes_max: usize) -> usize {
-    let is_plain = !headers.contains_key(header::CONTENT_ENCODING);
-    let length = headers.get(header::CONTENT_LENGTH).filter(|_| is_plain);
-    length.and_then(|length| length.to_str().ok()?.parse().ok()).unwrap_or(bytes_max).min(bytes_max)
+/// The account of the request's connection.
+pub(super) fn account_of(gateway: &Gateway, request: &Extensions) -> Arc<Account> {
+    let new_account = || gateway.calls.memory.account();
+    match request.get::<Arc<Slot>>() {
+        Some(slot) => slot.account.get_or_init(new_account).clone(),
+        // A connection to the edge has one call at a time.
+        None => new_account(),
+    }
 }
 
-fn reject(gateway: &Gateway) -> DeliverError {
+pub(super) fn reject(gateway: &Gateway) -> DeliverError {
     gateway.calls.on_busy("the calls of backends use up the memory that this node has for them")
 }

@@ -180,7 +180,7 @@ impl Messages {
             return Ok(());
         };
         let charged = charge.on_message(bytes, !self.is_complete).await;
-        charged.map_err(|busy| axum::Error::new(Status::from(ApiError::from(busy))))
+        charged.map_err(failure)
     }
 
     fn fault_of_cost(&self, message: &[u8]) -> Result<Option<BadRequest>, axum::Error> {
@@ -256,6 +256,6 @@ fn sequence_of(message: &[u8]) -> &[u8] {
 }
 
 /// tonic ends the call with the status that it finds in an error of the body.
-pub(crate) fn failure(fault: BadRequest) -> axum::Error {
-    axum::Error::new(Status::from(ApiError::from(fault)))
+pub(crate) fn failure(fault: impl Into<ApiError>) -> axum::Error {
+    axum::Error::new(Status::from(fault.into()))
 }

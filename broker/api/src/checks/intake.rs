@@ -16,7 +16,7 @@ use posthorn_routing::auth::callers::{Caller, Denied};
 use tonic::Status;
 
 use crate::checks::audit;
-use crate::checks::call_charge::{CallCharge, announced_bytes};
+use crate::checks::call_charge::CallCharge;
 use crate::checks::descriptors::{
     ADMIN_SERVICE, BAN_SERVICE, CELL_SERVICE, CONNECTION_SERVICE, DEPLOYMENT_SERVICE, service_of,
 };
@@ -28,8 +28,6 @@ use crate::checks::request_sizes::RequestSizes;
 
 /// How long a refusal waits for the body of its request.
 const REFUSED_WAIT_MAX: Duration = Duration::from_secs(1);
-/// The buffers of a stream, with a small request and its first answers.
-const STREAM_BYTES: usize = 32 * 1024;
 
 #[derive(Clone)]
 pub(crate) struct Intake {
@@ -49,7 +47,7 @@ pub(crate) async fn accept<F: Future<Output = Response>>(
 ) -> Response {
     audit::expect_grpc(&mut request);
     let bytes_max = intake.sizes.at(request.uri().path());
-    let error = match intake.check(&request).and_then(|()| intake.charge(&mut request, bytes_max)) {
+    let error = match intake.check(&request).and_then(|()| intake.charge(&mut request)) {
         Ok(_charge) => return framing::read(bytes_max, request, next).await,
         Err(error) => error,
     };
@@ -71,26 +69,17 @@ pub(crate) async fn drop_body(body: Body, bytes_max: usize) {
 
 impl Intake {
     /// Health checks and the links of other cells have their own limits.
-    fn charge(
-        &self,
-        request: &mut Request,
-        bytes_max: usize,
-    ) -> Result<Option<Arc<CallCharge>>, ApiError> {
+    fn charge(&self, request: &mut Request) -> Result<Option<Arc<CallCharge>>, ApiError> {
         let path = request.uri().path();
         let extensions = request.extensions();
         if extensions.get::<Caller>().is_none() || service_of(path) == CELL_SERVICE {
             return Ok(None);
         }
-        let bytes = match extensions.get::<Transcoded>() {
-            Some(Transcoded) => announced_bytes(request.headers(), bytes_max),
-            None if framing::takes_stream(path) => STREAM_BYTES,
-            None => 0,
-        };
-        let charge = Arc::new(CallCharge::new(&self.gateway, extensions, bytes)?);
-        // A gRPC message is charged when its length has arrived.
-        if extensions.get::<Transcoded>().is_none() {
-            request.extensions_mut().insert(charge.clone());
-        }
+        let charge = Arc::new(match framing::takes_stream(path) {
+            true => CallCharge::of_stream(&self.gateway, extensions)?,
+            false => CallCharge::new(&self.gateway, extensions, 0)?,
+        });
+        request.extensions_mut().insert(charge.clone());
         Ok(Some(charge))
     }
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod authentication;
+pub(crate) mod bodies;
 pub(crate) mod call_charge;
 pub(crate) mod call_headers;
 pub(crate) mod checked;

@@ -37,10 +37,6 @@ use crate::listeners::http2::{self, PREFACE};
 use crate::listeners::peer::{Peer, Routes};
 use crate::listeners::wire::{Control, Socket, Wire};
 
-/// Maximum duration of a TLS handshake.
-const TLS_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a client may take to send enough bytes to tell which HTTP version it speaks.
-const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may stay open without an authenticated call. Health checks need no
 /// credentials and do not count: their callers reconnect.
 const UNAUTHENTICATED_MAX: Duration = Duration::from_secs(30);
@@ -173,7 +169,7 @@ impl HttpListener {
         let mut cut = FuturesUnordered::from_iter([self.supervise(slot, closing)]);
         let Accepted { mut socket, certified, is_link } = tokio::select! {
             biased;
-            accepted = timeout(TLS_TIMEOUT, self.secure(stream)) => accepted??,
+            accepted = self.secure(stream) => accepted?,
             _ = cut.next() => return Ok(()),
             () = self.ending.cancelled() => return Ok(()),
         };
@@ -186,7 +182,8 @@ impl HttpListener {
             served = self.serve_requests(&mut *socket, &mut first, &peer) => (served?, CLOSE_TIMEOUT),
             _ = cut.next() => (first == PREFACE, Duration::ZERO),
         };
-        let is_surprise = slot.is_refused()
+        let is_surprise = (first.is_empty() && closing.is_cancelled())
+            || slot.is_refused()
             || slot.displacement.is_cancelled()
             || (self.ending.is_cancelled() && !slot.is_idle());
         let owes_response = is_surprise && !is_announced && matches!(self.routes, Routes::Api(_));
@@ -211,7 +208,7 @@ impl HttpListener {
         };
         tokio::select! {
             biased;
-            read = timeout(PREFACE_TIMEOUT, read_version(socket, first)) => read??,
+            read = read_version(socket, first) => read?,
             () = ended => return Ok(false),
         }
         let control = Control::default();

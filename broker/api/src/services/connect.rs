@@ -17,12 +17,14 @@ use futures_util::stream;
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use posthorn_engine::gateway::Gateway;
+use posthorn_types::message::outcome::DeliverError;
 use prost::Message as _;
 use prost_reflect::{MethodDescriptor, SerializeOptions};
 use serde_json::json;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
+use crate::checks::bodies::BodyCharge;
 use crate::checks::descriptors::{self, HEALTH_SERVICE, service_of};
 use crate::checks::framing::{self, decompress, prefixed};
 use crate::checks::grpc_status::{ApiError, BadRequest, is_grpc};
@@ -61,6 +63,7 @@ struct Reading {
     is_gzip: bool,
     /// The limit for the request as protocol buffers.
     request_bytes_max: usize,
+    charge: BodyCharge,
     gateway: Arc<Gateway>,
 }
 
@@ -141,7 +144,9 @@ impl Connect {
         }
         let request_bytes_max = self.sizes.at(head.uri.path());
         let gateway = self.gateway.clone();
-        let reading = Reading { json_of: json_of.clone(), is_gzip, request_bytes_max, gateway };
+        let charge = BodyCharge::new(&gateway, &head.extensions);
+        let reading =
+            Reading { json_of: json_of.clone(), is_gzip, request_bytes_max, charge, gateway };
         let body =
             stream::once(async move { reading.read(take(&body)).await.map_err(framing::failure) });
         let response =
@@ -153,8 +158,8 @@ impl Connect {
 
 impl Reading {
     /// Returns the body of the gRPC request.
-    async fn read(self, mut body: Body) -> Result<Bytes, BadRequest> {
-        let Reading { json_of, is_gzip, request_bytes_max, gateway } = self;
+    async fn read(self, mut body: Body) -> Result<Bytes, ApiError> {
+        let Reading { json_of, is_gzip, request_bytes_max, mut charge, gateway } = self;
         let bytes_max = JSON_GROWTH_MAX * request_bytes_max;
         let mut received = Vec::new();
         let mut bytes = 0;
@@ -166,13 +171,18 @@ impl Reading {
             let data = frame.map_err(|_| incomplete())?.into_data().unwrap_or_default();
             bytes += data.len();
             received.extend_from_slice(if bytes <= bytes_max { &data } else { &[] });
+            if !charge.cover(received.len().next_power_of_two()) {
+                drop((received, charge));
+                intake::drop_body(body, bytes_max).await;
+                return Err(DeliverError::BUSY.into());
+            }
         }
         if is_gzip && (1..=bytes_max).contains(&bytes) {
             let compressed = std::mem::take(&mut received);
             bytes = decompress(&compressed, bytes_max + 1, &mut received)
                 .map_err(|error| BadRequest::Gzip(error.to_string()))?;
         }
-        match json_of {
+        let request = match json_of {
             _ if bytes > bytes_max => Err(BadRequest::TooLarge { bytes_max }),
             Some(method) => json_request::convert_for(
                 Some(gateway.as_ref()),
@@ -184,7 +194,8 @@ impl Reading {
                 Err(BadRequest::TooLarge { bytes_max: request_bytes_max })
             }
             None => Ok(prefixed(&received)),
-        }
+        };
+        Ok(request?)
     }
 }
 

@@ -21,6 +21,7 @@ use posthorn_proto::v1::{
 use posthorn_routing::auth::callers::Caller;
 use posthorn_runtime::telemetry::TraceSpan;
 use posthorn_types::connection::message::{Message, MessageKind, compact};
+use posthorn_types::connection::outbox::Progress;
 use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::outcome::Details;
@@ -245,10 +246,14 @@ impl Posts {
                 post_of(&self.caller, post, &self.headers, Place::InStream, self.payload_bytes_max)
             }) {
                 Ok((id, post)) => {
-                    let bytes = post.body.bytes().min(UNANSWERED_BYTES_MAX);
+                    // A slow client must not hold up the stream.
+                    let (bytes, charge) = match post.progress {
+                        Progress::Accepted => (post.body.bytes().min(UNANSWERED_BYTES_MAX), None),
+                        Progress::Written | Progress::Answered => (0, requests.take_charge()),
+                    };
                     let room = unanswered.clone().acquire_many_owned(bytes as u32).await;
                     let answer = |outcome: Result<(), _>| {
-                        drop(room);
+                        drop((room, charge));
                         answer(outcome.map_err(ApiError::from));
                     };
                     let post = Post { trace, ..post };

@@ -33,7 +33,7 @@ use crate::cells::{Cells, RemoteConnection};
 use crate::delivery::driver::label;
 use crate::delivery::listing::{Listings, Wanted};
 use crate::delivery::{Delivery, later};
-use crate::gateway::post_windows::{Claim, Destination, PostWindows, Room};
+use crate::gateway::post_windows::{Claim, Destination, PostWindows, Room, in_demand};
 use crate::services::{CurrentStages, Services};
 use crate::sessions::tail::{NoTail, TAILS_MAX, Tail};
 
@@ -138,12 +138,11 @@ impl Calls {
         };
         let request = ConnectionRequest { connection: id, command: Command::Post(post) };
         let metrics = self.metrics.clone();
-        let responder: Responder = Box::new(move |answered| {
-            drop(room);
+        let responder = move |answered: Answered| {
             metrics.posts.outcomes.at(label(&answered)).increment(1);
             respond(answered.map(|_| ()));
-        });
-        self.send_then(request, scope, Instant::now() + timeout, responder);
+        };
+        self.send_in_room(request, scope, Instant::now() + timeout, room, responder);
     }
 
     /// None for a client of this node, whose queue takes or rejects the post at once.
@@ -189,11 +188,25 @@ impl Calls {
         deadline: Instant,
         responder: Responder,
     ) {
-        if request.command.post().is_some_and(|post| post.progress != Progress::Accepted) {
-            // The owner answers after the client has, which may never happen.
-            let asked = self.ask_once(request, scope, deadline, None);
+        self.send_in_room(request, scope, deadline, None, responder);
+    }
+
+    fn send_in_room(
+        &self,
+        request: ConnectionRequest,
+        scope: Scope,
+        deadline: Instant,
+        room: Option<Room>,
+        responder: impl FnOnce(Answered) + Send + 'static,
+    ) {
+        if waits_for_client(&request) {
+            let asked = self.ask_once(request, scope, deadline, room);
             tokio::spawn(async move { responder(asked.await) });
         } else {
+            let responder = Box::new(|answered| {
+                drop(room);
+                responder(answered);
+            });
             self.send(request, scope, deadline, responder);
         }
     }
@@ -299,12 +312,7 @@ impl Calls {
         deadline: Instant,
         responder: Responder,
     ) {
-        match self.cells.remote(request.connection) {
-            None => self.delivery.posts.send(request, scope, deadline, responder),
-            Some(remote) => {
-                remote.send(request.command, scope, deadline, |answered, _| responder(answered));
-            }
-        }
+        send(&self.delivery, &self.cells, request, scope, deadline, responder);
     }
 
     /// Repeats a request that was not delivered because its connection moves. Only for callers that wait for the outcome,
@@ -336,16 +344,26 @@ impl Calls {
         request: ConnectionRequest,
         scope: Scope,
         deadline: Instant,
-        room: Option<Room>,
+        mut room: Option<Room>,
     ) -> impl Future<Output = Answered> + Send + use<> {
         let (connection, delivery) = (request.connection, self.delivery.clone());
         let (sender, mut answered) = oneshot::channel();
+        // Boxed, so that the futures of other requests stay small.
+        let keep =
+            |room| Box::pin(self.keep_until_received(room, connection, scope.clone(), deadline));
+        let keeping = room.take_if(|_| waits_for_client(&request)).map(keep);
         let responder = Box::new(|answer| {
             drop(room);
             drop(sender.send(answer));
         });
         self.send(request, scope, deadline, responder);
         async move {
+            if let Some(keeping) = keeping {
+                tokio::select! {
+                    answer = &mut answered => return answer.unwrap_or(Err(DeliverError::Unknown)),
+                    _ = keeping => (),
+                }
+            }
             if let Ok(answer) = tokio::time::timeout_at(deadline.into(), &mut answered).await {
                 return answer.unwrap_or(Err(DeliverError::Unknown));
             }
@@ -353,6 +371,27 @@ impl Calls {
             delivery.posts.withdraw_late(connection);
             answered.try_recv().unwrap_or(Err(DeliverError::Unknown))
         }
+    }
+
+    /// Keeps the room of a post that waits for its client, so long as the owner may lack the post.
+    /// The answer to a later request shows that it has arrived. So slow clients fill no window.
+    fn keep_until_received(
+        &self,
+        room: Room,
+        connection: ConnectionId,
+        scope: Scope,
+        deadline: Instant,
+    ) -> impl Future<Output: Send> + Send + use<> {
+        let delivery = self.delivery.clone();
+        let cells = self.cells.clone();
+        tokio::time::timeout_at(deadline.into(), async move {
+            in_demand(&room).await;
+            let request = ConnectionRequest { connection, command: Command::Get };
+            let (sender, answered) = oneshot::channel::<()>();
+            send(&delivery, &cells, request, scope, deadline, Box::new(|_| drop(sender)));
+            let _ = answered.await;
+            drop(room);
+        })
     }
 
     /// Lists connections, including those whose `$connect` call is in progress.
@@ -367,6 +406,27 @@ impl Calls {
         let handle = self.delivery.registry.get(id).ok_or(NoTail::Gone)?;
         handle.attachment.tails.attach(with_payloads, permit)
     }
+}
+
+fn send(
+    delivery: &Delivery,
+    cells: &Cells,
+    request: ConnectionRequest,
+    scope: Scope,
+    deadline: Instant,
+    responder: Responder,
+) {
+    match cells.remote(request.connection) {
+        None => delivery.posts.send(request, scope, deadline, responder),
+        Some(remote) => {
+            remote.send(request.command, scope, deadline, |answered, _| responder(answered));
+        }
+    }
+}
+
+/// The owner then answers after the client has, which may never happen.
+fn waits_for_client(request: &ConnectionRequest) -> bool {
+    request.command.post().is_some_and(|post| post.progress != Progress::Accepted)
 }
 
 async fn get_remote(

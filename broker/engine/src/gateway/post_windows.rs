@@ -3,17 +3,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use posthorn_types::connection::outbox::Progress;
 use posthorn_types::ids::{CellId, NodeId};
 use posthorn_types::message::post::Post;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Both windows of a destination fill half of its lanes or its link. Publishes need the rest.
+/// A quarter of what a destination's lanes or its link can hold. Publishes need the rest.
 const WINDOW_BYTES: usize = 16 * 1024 * 1024;
 /// The memory of a post beside its payload. It also limits their number.
 const POST_BYTES: usize = 1024;
+const DEMAND_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Destination {
@@ -23,9 +24,8 @@ pub(super) enum Destination {
     Unknown,
 }
 
-/// Posts that wait for their clients have a second window, so that slow clients delay only these.
 #[derive(Default)]
-pub(super) struct PostWindows(Mutex<BTreeMap<(Destination, bool), Arc<Semaphore>>>);
+pub(super) struct PostWindows(Mutex<BTreeMap<Destination, Arc<Semaphore>>>);
 
 /// The part of a window that one post needs.
 pub(super) struct Claim {
@@ -33,7 +33,7 @@ pub(super) struct Claim {
     bytes: u32,
 }
 
-/// Must be kept until the post is answered, even if its caller has left.
+/// Kept until the destination has the post, or the post has failed.
 pub(super) type Room = OwnedSemaphorePermit;
 
 impl PostWindows {
@@ -44,7 +44,7 @@ impl PostWindows {
             Destination::Unknown => 4 * POST_BYTES,
         };
         let mut windows = self.0.lock();
-        let window = windows.entry((destination, post.progress != Progress::Accepted));
+        let window = windows.entry(destination);
         Claim {
             window: window.or_insert_with(|| Arc::new(Semaphore::new(WINDOW_BYTES))).clone(),
             bytes: (post.body.bytes() + overhead).min(WINDOW_BYTES) as u32,
@@ -59,5 +59,15 @@ impl Claim {
 
     pub(super) async fn take(self) -> Room {
         self.window.acquire_many_owned(self.bytes).await.expect("no window is closed")
+    }
+}
+
+/// Returns when other posts may soon need this room.
+pub(super) async fn in_demand(room: &Room) {
+    loop {
+        tokio::time::sleep(DEMAND_INTERVAL).await;
+        if room.semaphore().available_permits() < WINDOW_BYTES / 2 {
+            return;
+        }
     }
 }

@@ -3,7 +3,6 @@
 use metrics::{Counter, Gauge};
 
 use crate::telemetry::metric_registry::{ByLabel, Registry, label};
-use crate::telemetry::metrics::ConnectionRefused;
 
 pub(super) const CALLS_REJECTED: &str = "posthorn_api_calls_rejected_total";
 
@@ -22,6 +21,15 @@ pub struct ListenerMetrics {
     pub connections: Gauge,
     pub refused: ByLabel<ConnectionRefused, Counter>,
     pub idle_closed: Counter,
+}
+
+label! {
+    /// Why a connection of an HTTP listener was closed without an authenticated call.
+    ConnectionRefused {
+        Full => "full",
+        Displaced => "displaced",
+        Unauthenticated => "unauthenticated",
+    }
 }
 
 label! {

@@ -197,15 +197,6 @@ label! {
 }
 
 label! {
-    /// Why a connection of an HTTP listener was closed without an authenticated call.
-    ConnectionRefused {
-        Full => "full",
-        Displaced => "displaced",
-        Unauthenticated => "unauthenticated",
-    }
-}
-
-label! {
     /// The outcome of an integration call.
     Called {
         Answered => "answered",

@@ -30,7 +30,7 @@ pub use access_log::{AccessLog, AccessLogs, Destination};
 pub use api_limits::{RateLimit, ThrottleMetrics, api_history_bytes};
 pub use apis::{CallResult, HandshakeOutcome, RouteMetrics, StageMetrics};
 pub use arithmetic::{ARITHMETIC, Equation};
-pub use callers::{ListenerMetrics, RejectionCause, RevocationCause};
+pub use callers::{ConnectionRefused, ListenerMetrics, RejectionCause, RevocationCause};
 pub use cells::{CellMetrics, CellOutcome};
 pub use deployments::{show_deployed_stages, show_deployment_problems};
 pub use fabric::{Direction, FabricMetrics, Purpose, RefusalCause};

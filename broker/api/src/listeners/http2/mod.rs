@@ -35,6 +35,8 @@ use crate::listeners::wire::{Control, RESETS_MAX, Wire};
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Maximum number of concurrent streams of one connection.
 const STREAMS_MAX: u32 = 1024;
+/// Each stream beyond them counts as an error, also before the caller has read the limit.
+const STREAM_ERRORS_MAX: usize = 8 * 1024;
 /// A stream takes no further response while it has this many unsent bytes.
 const UNSENT_BYTES_MAX: usize = 16 * 1024;
 /// A caller that is silent for one interval gets a Ping, and after another one it is gone.
@@ -78,6 +80,7 @@ pub(super) async fn serve<'a>(
     let handshake = Builder::new()
         .max_concurrent_streams(STREAMS_MAX)
         .max_pending_accept_reset_streams(RESETS_MAX)
+        .max_local_error_reset_streams(Some(STREAM_ERRORS_MAX))
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_send_buffer_size(UNSENT_BYTES_MAX)
         .initial_window_size(stream_bytes)

@@ -12,13 +12,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::body::{Body, Bytes, HttpBody as _};
+use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Version, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, head};
-use http_body_util::{BodyExt as _, Limited};
 use posthorn_api_gateway::event::fields::Fields;
 use posthorn_api_gateway::media_type::MediaType;
 use posthorn_auth::principal::{Principal, Verb};
@@ -34,7 +33,6 @@ use posthorn_routing::stages::Stage;
 use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
 use posthorn_session::encodings::web_pubsub::upstream::TTL_MAX_S;
 use posthorn_types::connection::CloseFrame;
-use posthorn_types::connection::message::compact;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::command::{Change, Command, PermissionCommand};
 use posthorn_types::message::content::{Content, DataType, parse_metadata};
@@ -54,9 +52,9 @@ use crate::calls::bursts::Bursts;
 use crate::calls::call_span::{begin_http, end_http};
 use crate::calls::target::{Extent, Target, describe};
 use crate::checks::audit::{self, Audit};
-use crate::checks::call_charge::{CallCharge, announced_bytes};
+use crate::checks::bodies::{self, BadBody, BodyCharge};
+use crate::checks::call_charge::CallCharge;
 use crate::checks::http_request::{HttpRequest, named_type, with_unreached_cells};
-use crate::checks::intake::drop_body;
 use crate::checks::known_stages::KnownStages;
 use crate::checks::log_target;
 use crate::checks::misdirected::Misdirected;
@@ -178,18 +176,16 @@ impl Hubs {
     }
 
     async fn read(&self, head: &Parts, body: Body) -> Result<(Bytes, CallCharge), Refusal> {
-        let bytes_max = if body.is_end_stream() { 0 } else { self.payload_bytes_max };
-        let bytes = announced_bytes(&head.headers, bytes_max);
-        let Ok(charge) = CallCharge::new(&self.gateway, &head.extensions, bytes) else {
-            drop_body(body, bytes_max).await;
-            return Err(Refusal::Unavailable(DeliverError::BUSY));
+        let mut charge = BodyCharge::new(&self.gateway, &head.extensions);
+        let read = bodies::read(body, self.payload_bytes_max, move |bytes| charge.cover(bytes));
+        let body = match tokio::time::timeout(BODY_TIMEOUT, read).await {
+            Ok(Ok(body)) => body,
+            Ok(Err(BadBody::Busy)) => return Err(Refusal::Unavailable(DeliverError::BUSY)),
+            Ok(Err(_)) => return Err(Refusal::bad("the body is too large or incomplete")),
+            Err(_) => return Err(Refusal::bad("the body did not arrive in time")),
         };
-        let body = Limited::new(body, self.payload_bytes_max);
-        match tokio::time::timeout(BODY_TIMEOUT, body.collect()).await {
-            Ok(Ok(body)) => Ok((compact(body.to_bytes()), charge)),
-            Ok(Err(_)) => Err(Refusal::bad("the body is too large or incomplete")),
-            Err(_) => Err(Refusal::bad("the body did not arrive in time")),
-        }
+        let charge = CallCharge::new(&self.gateway, &head.extensions, body.len());
+        Ok((body, charge.map_err(Refusal::Unavailable)?))
     }
 
     /// This node serves no hub of this name.

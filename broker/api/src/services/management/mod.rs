@@ -97,10 +97,10 @@ impl Management {
     ) -> Management {
         Management {
             rejections: Rejections::new(gateway.clone()),
+            bodies: Bodies::new(gateway.clone(), settings.payload_bytes_max as usize),
             gateway,
             callers,
             admitted,
-            bodies: Bodies::new(settings.payload_bytes_max as usize),
             non_utf8_payload: settings.non_utf8_payload,
             timeout: settings.post_timeout_ms.0,
         }
@@ -167,7 +167,7 @@ impl Management {
             None => identity::precheck(&known, head).await.inspect_err(on_rejected)?,
         };
         // A signature of a request without a body covers the empty body.
-        let body = self.bodies.read(body, &identity).await?;
+        let body = self.bodies.read(head, body, &identity).await?;
         let caller = identity.confirm(&known, head, &body);
         let caller = caller.map_err(Refusal::Unauthenticated).inspect_err(on_rejected)?;
         self.rejections.watch(&head.extensions, &caller);

@@ -1,0 +1,36 @@
+//! Posts wait for a slow node, but not for its slow clients.
+
+use futures_util::{StreamExt as _, stream};
+use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::{post, within};
+use posthorn_proto::v1::{PostToConnectionRequest, PostToConnectionsRequest, WaitFor};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn posts_that_wait_for_stalled_clients_delay_no_later_post() {
+    let api = "api: { listen: \"{ip}:0\", allow_anonymous: true, post_timeout_ms: 60000 }";
+    let cluster = Cluster::of(2).steady().settings(api).start().await;
+    let awaited = |id: &str, text: &str| PostToConnectionRequest {
+        wait_for: WaitFor::Answered.into(),
+        ..post(id, text)
+    };
+    // Together, they exceed the windows of the stream and of their node.
+    let large = "x".repeat(120_000);
+    let mut posts = Vec::new();
+    let mut stalled = Vec::new();
+    for _ in 0..40 {
+        let mut client = cluster.client(1).await;
+        posts.extend(vec![awaited(&client.id().await, &large); 4]);
+        client.stop_reading();
+        stalled.push(client);
+    }
+    let mut healthy = cluster.client(1).await;
+    let last = posts.len() as u64;
+    posts.push(post(&healthy.id().await, "last"));
+    let requests = (0..)
+        .zip(posts)
+        .map(|(sequence, post)| PostToConnectionsRequest { sequence, post: Some(post) });
+    let answers = cluster.grpc(0).await.post_to_connections(stream::iter(requests)).await;
+    let first = within("an answer", answers.unwrap().into_inner().next()).await.unwrap().unwrap();
+    assert_eq!((first.sequence, &*first.reason), (last, ""));
+    assert_eq!(healthy.text().await, "last");
+}
