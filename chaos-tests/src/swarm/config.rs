@@ -9,6 +9,8 @@ use crate::deployments::document;
 
 /// The name of the API, of its stage and of its hub.
 pub const NAME: &str = "swarm";
+/// The second API of [`Feature::ShortPaths`], and the text of all its messages.
+pub const NEIGHBOUR: &str = "neighbour";
 /// With [`Feature::ShortHistories`].
 pub const SHORT_HISTORY: usize = 4;
 /// The limit of a client's queued or unacknowledged messages with [`Feature::SmallQueues`].
@@ -35,6 +37,16 @@ pub fn api(plan: &Plan, backend_url: &str) -> Value {
         "routes": routes,
         "integrations": { "backend": backend },
         "stages": { NAME: stage(plan) },
+    })
+}
+
+/// The definition of the API [`NEIGHBOUR`]. Its `$connect` sets a client's user and groups.
+pub(super) fn neighbour(backend_url: &str) -> Value {
+    let backend = json!({ "integration_type": "HTTP_EVENT", "integration_uri": backend_url });
+    json!({
+        "routes": { "$connect": { "target": "integrations/backend" } },
+        "integrations": { "backend": backend },
+        "stages": { NAME: { "clients": ["plain"] } },
     })
 }
 

@@ -34,6 +34,8 @@ pub enum Event {
     Dial(Login),
     /// The client of a connection has seen or done something.
     Client(Time, Seen),
+    /// A client of the other API has got this text.
+    Neighbour(String),
     /// A node has called the backend.
     Backend(Invocation),
     /// The handler of a client's message returns. It may have made a post to that client.
@@ -72,6 +74,8 @@ pub enum Event {
     Recovered,
     /// The harness has waited in vain, or a node has misbehaved.
     Broken(String),
+    /// The harness checks whether one of the next two events can take this place.
+    Trial,
     /// No call is in progress, so the clients must have everything.
     AtRest,
     /// All clients have left, so the backend must know of all ends.
@@ -285,6 +289,13 @@ impl History {
         let at = self.now().max(records.last().map_or(0, |last| last.at + 1));
         records.push(Record { at, event });
         at
+    }
+
+    /// Replaces the event of an earlier record.
+    pub fn replace(&self, at: Time, event: Event) {
+        let mut records = self.records.lock();
+        let place = records.binary_search_by_key(&at, |record| record.at);
+        records[place.expect("the record exists")].event = event;
     }
 
     pub fn now(&self) -> Time {

@@ -23,9 +23,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use self::check::Violation;
-use self::history::{Event, Record};
+use self::history::{Effect, Event, Record};
 use self::plan::{Feature, NETWORK_FAULTS, Plan};
 pub use self::site::is_healthy;
 use self::site::{Fault, Site};
@@ -87,8 +88,10 @@ impl Run<'_> {
         self.workload.recover().await;
         for round in 0..rounds {
             sleep(self.chance.around(Duration::from_secs(1))).await;
-            self.round(round).await;
+            let healthy = CancellationToken::new();
+            self.round(round, &healthy).await;
             self.await_health().await;
+            healthy.cancel();
             self.workload.recover().await;
             // The nodes may have noticed the fault only meanwhile.
             self.await_health().await;
@@ -99,7 +102,7 @@ impl Run<'_> {
         self.workload.finish().await;
     }
 
-    async fn round(&mut self, round: usize) {
+    async fn round(&mut self, round: usize, healthy: &CancellationToken) {
         self.workload.history().record(Event::Followers(self.site.followers().await));
         let mut begun = Vec::new();
         for fault in self.choose_faults(round) {
@@ -119,6 +122,11 @@ impl Run<'_> {
         // A shutdown may wait for the end of the other fault.
         begun.sort_by_key(|(fault, _)| fault.kind == Feature::Restart);
         for (fault, name) in begun {
+            if let Effect::Crash(node) | Effect::Restart(node) = fault.effect()
+                && self.plan.has(Feature::ShortPaths)
+            {
+                self.workload.call_starting_node(node, healthy.clone());
+            }
             self.site.end(fault).await;
             self.workload.history().record(Event::OldNodes(self.site.old_nodes.clone()));
             self.workload.end_fault(name);
@@ -139,6 +147,11 @@ impl Run<'_> {
             && let Some(&kind) = plan.among(&[Feature::Restart, Feature::Kill]).get(round)
         {
             return vec![Fault { kind, node: self.chance.pick(&plan.nodes_of(0)) }];
+        }
+        // A node with an empty disk knows the least about the APIs.
+        let loses_disk = |fault: &Fault| fault.kind == LoseDisk;
+        if plan.has(Feature::ShortPaths) && round == 0 && candidates.iter().any(loses_disk) {
+            candidates.retain(loses_disk);
         }
         let count = if plan.has(Overlaps) && self.chance.coin() { 2 } else { 1 };
         let mut faults = Vec::new();

@@ -37,6 +37,8 @@ const ALSO_ON_MAIN_PATH: &[Feature] = &[
     Reload,
     FailBackend,
 ];
+/// These have their own random numbers, so that they do not change a seed's other features.
+const DRAWN_SEPARATELY: [Feature; 2] = [Deployments, ShortPaths];
 
 pub const USERS: [&str; 4] = ["ann", "ben", "cat", "dan"];
 pub const USERS_WITH_HISTORY: [&str; 2] = ["ann", "ben"];
@@ -101,6 +103,8 @@ pub enum Feature {
     LastRelease,
     /// The API is in no file. It is deployed and rolled back all the time.
     Deployments,
+    /// Another API has a stage of the same name, and backends leave the API out of their paths.
+    ShortPaths,
     /// Two faults at the same time.
     Overlaps,
 
@@ -153,6 +157,9 @@ pub struct Plan {
     /// The mean pause between two calls of a backend. More than twelve backends share the rate of
     /// twelve. Clients pause five times as long.
     pub pause: Duration,
+    /// Other tests compete for the CPU, so a healthy node may be slower than an impatient caller.
+    #[serde(default)]
+    pub shares_cpu: bool,
 }
 
 /// Limits what a seed may select.
@@ -194,6 +201,8 @@ impl Feature {
             AllCells if [Values, Versions, Presence, Watches].contains(&other) => true,
             AllCells | Cells | CutCellLink | ResetCellLink => NETWORK_FAULTS.contains(&other),
             Deployments => other == DifferingRules,
+            // A node of release 0.7.0 takes the other API's stage while it lacks its own.
+            ShortPaths => other == LastRelease,
             GrpcEvents if other == LambdaEvents => true,
             _ if ONLY_ON_MAIN_PATH.contains(&one) => {
                 ![MAIN_PATH, ONLY_ON_MAIN_PATH, ALSO_ON_MAIN_PATH].concat().contains(&other)
@@ -241,6 +250,7 @@ impl Plan {
             clients: nodes * 2,
             callers: 2,
             pause: Duration::from_millis(100),
+            shares_cpu: false,
         }
     }
 
@@ -251,7 +261,13 @@ impl Plan {
         let mut chance = Chance::new(seed);
         let mut plan = Plan { seed, ..Plan::fixed(0, &[]) };
         plan.features = select(&mut chance, choices);
-        plan.select_separately(Deployments, choices);
+        let mut separate = Chance::new(!seed).fork();
+        for feature in DRAWN_SEPARATELY {
+            plan.select_separately(&mut separate, feature, choices);
+        }
+        if plan.has(ShortPaths) && !choices.without.contains(&LoseDisk) {
+            plan.features.insert(LoseDisk);
+        }
         if plan.client_kinds().is_empty() {
             plan.features.insert(PlainClients);
         }
@@ -336,9 +352,8 @@ impl Plan {
         Plan { seed, clients: 12, callers: 6, ..plan }
     }
 
-    /// Draws a feature from its own random numbers, so that it does not change the seed's others.
-    fn select_separately(&mut self, feature: Feature, choices: &Choices) {
-        let is_drawn = Chance::new(!self.seed).fork().below(100) < feature.percent()
+    fn select_separately(&mut self, chance: &mut Chance, feature: Feature, choices: &Choices) {
+        let is_drawn = chance.below(100) < feature.percent()
             && !choices.without.contains(&feature)
             && self.features.iter().all(|other| other.fits(feature));
         if is_drawn || choices.with.contains(&feature) {
@@ -350,7 +365,7 @@ impl Plan {
 
 fn select(chance: &mut Chance, choices: &Choices) -> BTreeSet<Feature> {
     let mut features: BTreeSet<_> = Feature::value_variants().iter().copied().collect();
-    features.retain(|one| *one != Deployments && !ONLY_ON_MAIN_PATH.contains(one));
+    features.retain(|one| !DRAWN_SEPARATELY.contains(one) && !ONLY_ON_MAIN_PATH.contains(one));
     features.retain(|one| chance.below(100) < one.percent() || choices.with.contains(one));
     features.extend(choices.with.iter().filter_map(|one| one.needs()));
     features.retain(|one| !choices.without.contains(one));

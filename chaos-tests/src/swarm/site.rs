@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::config::{self, NAME};
+use super::config::{self, NAME, NEIGHBOUR};
 use super::history::Effect;
 use super::plan::Feature::{self, *};
 use super::plan::Plan;
@@ -238,13 +238,21 @@ impl Site {
         let cluster = &self.clusters[cell];
         let edition = self.chance.below(1 << 30).to_string();
         let mut text = cluster.config_with_fixed_ports(index);
+        let mut apis = serde_json::Map::new();
         if plan.has(Deployments) {
             let grant = json!({ "backends": [self.backend_url], "functions": [format!("unused-{edition}")] });
             text += &format!("deployed_apis:\n  {NAME}: {grant}\n");
         } else {
             let mut api = config::api(plan, &self.backend_url);
             api["stages"][NAME]["stage_variables"] = json!({ "edition": edition });
-            text += &format!("apis:\n  {NAME}: {api}\n");
+            apis.insert(NAME.to_owned(), api);
+        }
+        if plan.has(ShortPaths) {
+            apis.insert(NEIGHBOUR.to_owned(), config::neighbour(&self.backend_url));
+            text += &format!("default_api: {NAME}\n");
+        }
+        if !apis.is_empty() {
+            text += &format!("apis: {}\n", Value::from(apis));
         }
         if plan.has(Cells) {
             let others = self.links.range((node, 0)..(node + 1, 0)).map(|((_, cell), link)| {

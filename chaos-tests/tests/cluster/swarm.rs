@@ -1,10 +1,15 @@
 //! Short runs of the swarm test, with the faults that need neither root nor another binary.
 
+use std::time::Duration;
+
 use posthorn_chaos::swarm::check::{Tallies, explain};
 use posthorn_chaos::swarm::history::{Event, Record, Seen};
 use posthorn_chaos::swarm::plan::Feature::{self, *};
 use posthorn_chaos::swarm::plan::{Choices, NETWORK_FAULTS, Plan};
 use posthorn_chaos::{failures, swarm};
+
+/// More calls would saturate unoptimized nodes that share their cores with other tests.
+const PAUSE_MIN: Duration = Duration::from_millis(120);
 
 #[test]
 fn promises_hold_while_a_node_restarts() {
@@ -28,8 +33,7 @@ fn promises_hold_on_the_main_path_while_a_node_restarts() {
         without: vec![LastRelease, LongCalls, NoDisconnectRoute, Closes],
     };
     let plan = Plan { cells: vec![0; 3], ..Plan::random(1, &choices) };
-    let swarm::Report { records, violations } = swarm::run(&plan, 1, &failures::folder());
-    assert!(violations.is_empty(), "{}", explain(&records, &violations));
+    let records = play(plan);
     let mut tallies = Tallies::default();
     tallies.add(&records);
     for tally in ["requests", "replies", "lifecycle"].map(|checker| tallies.of(checker)) {
@@ -37,15 +41,29 @@ fn promises_hold_on_the_main_path_while_a_node_restarts() {
     }
 }
 
+#[test]
+fn short_paths_keep_their_meaning_while_a_node_joins_with_an_empty_disk() {
+    let plan = Plan::fixed(3, &[PlainClients, Posts, Publishes, Deployments, ShortPaths, LoseDisk]);
+    let records = play(plan);
+    assert!(records.iter().any(|record| matches!(record.event, Event::Neighbour(_))));
+}
+
 fn run(seed: u64, fault: Feature, features: &[Feature]) {
     let choices = Choices {
         with: [&[fault, ReliableClients, Copies, Posts, Publishes], features].concat(),
-        without: [&NETWORK_FAULTS[..], &[LastRelease, Overlaps]].concat(),
+        without: [&NETWORK_FAULTS[..], &[LastRelease, Overlaps, ShortPaths]].concat(),
     };
     let mut plan = Plan::random(seed, &choices);
     plan.features.retain(|feature| !feature.is_fault() || *feature == fault);
-    let swarm::Report { records, violations } = swarm::run(&plan, 1, &failures::folder());
-    assert!(violations.is_empty(), "{}", explain(&records, &violations));
+    let records = play(plan);
     let mut later = records.iter().skip_while(|one| !matches!(one.event, Event::Fault { .. }));
     assert!(later.any(|Record { event, .. }| matches!(event, Event::Client(_, Seen::Message(..)))));
+}
+
+fn play(mut plan: Plan) -> Vec<Record> {
+    plan.shares_cpu = true;
+    plan.pause = plan.pause.max(PAUSE_MIN);
+    let swarm::Report { records, violations } = swarm::run(&plan, 1, &failures::folder());
+    assert!(violations.is_empty(), "{}", explain(&records, &violations));
+    records
 }

@@ -15,6 +15,8 @@ use crate::swarm::workload::{BLOCK_S, UNWELCOME};
 const IN_FLIGHT_MAX: usize = 16;
 /// A client that pauses reads again after this time.
 const PAUSE_MAX: Time = 2 * SECOND;
+/// Some attempts are given up sooner on purpose, to try another node.
+const PATIENT_FROM: Time = 5 * SECOND;
 
 /// Each failed attempt of a call has a cause, and so has each member that a call has not reached.
 pub(super) fn calls(facts: &Facts<'_>, findings: &mut Findings) {
@@ -83,9 +85,7 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
     let connection = facts.connection_of(call);
     let is_ending = connection
         .is_some_and(|one| one.ended < at || one.closes.first().is_some_and(|close| *close < at));
-    // The node was closing it, but that frame comes last.
-    let precedes_close =
-        connection.is_some_and(|one| one.close_code.is_some() && one.ended < at + SECOND);
+    let precedes_close = connection.is_some_and(|one| was_closing(one, at));
     let is_away = connection.is_some_and(|one| was_away(one, call.name, at));
     let has_ended_unseen =
         is_away && call.failures.iter().any(|(_, own)| own.status == "CONNECTION_GONE");
@@ -105,6 +105,7 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
         },
         "CLIENT_TOO_SLOW" => facts.plan.has(Feature::SmallQueues),
         "OVERLOADED" if may_find_window_full(facts, call, began, at) => true,
+        TIMEOUT if is_impatient(facts, failure) => true,
         TIMEOUT if is_first && call.has(Feature::LateAttempts) => true,
         _ if !failure.is_temporary() => false,
         _ if call.status >= 500 => true,
@@ -124,6 +125,20 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
         _ if call.client.is_some() && is_hub_client && (is_ending || precedes_close) => true,
         _ => may_be_unavailable(facts, call, failure.node, began, at),
     }
+}
+
+/// Whether the harness has given up early, on a machine that is busy.
+fn is_impatient(facts: &Facts<'_>, failure: &Failure) -> bool {
+    facts.plan.shares_cpu && failure.took < PATIENT_FROM
+}
+
+/// Whether the node was closing the connection. That frame comes last, and a client that has paused
+/// reads it late.
+fn was_closing(connection: &Connection<'_>, at: Time) -> bool {
+    let pauses = connection.seen.iter().filter(|(_, seen)| matches!(seen, Seen::Paused));
+    let pause = pauses.map(|(began, _)| *began).rfind(|began| *began < at + SECOND);
+    let reads_from = pause.map_or(at, |began| at.max(began + PAUSE_MAX));
+    connection.close_code.is_some() && connection.ended < reads_from + SECOND
 }
 
 /// Large publishes fill the window of a node that is short of CPU time. Posts do not use it.
@@ -206,6 +221,7 @@ fn may_refuse(facts: &Facts<'_>, connection: &Connection<'_>, failure: &Failure,
         {
             true
         }
+        TIMEOUT if is_impatient(facts, failure) => true,
         "500" | "502" | "503" if has_backend_failed => true,
         _ if !failure.is_temporary() => false,
         _ => {

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::Findings;
 use super::facts::{CallFacts, Connection, Facts};
-use crate::swarm::history::{ClientKind, NEVER, Operation, Outcome, Seen, Target, Time};
+use crate::swarm::config::NEIGHBOUR;
+use crate::swarm::history::{ClientKind, Event, NEVER, Operation, Outcome, Seen, Target, Time};
 use crate::swarm::plan::Feature;
 use crate::swarm::workload::STREAM_PIECES;
 
@@ -43,6 +44,18 @@ pub(super) fn recipients(facts: &Facts<'_>, findings: &mut Findings) {
             };
             let [join, removal] = membership.evidence(&call.target, at);
             findings.add(text, &[connection.name, join, removal, name, at]);
+        }
+    }
+}
+
+/// The clients of another API with the same names get only that API's messages.
+pub(super) fn neighbours(facts: &Facts<'_>, findings: &mut Findings) {
+    for record in facts.records {
+        let Event::Neighbour(text) = &record.event else { continue };
+        findings.judge(1);
+        if text != NEIGHBOUR {
+            let call = text.trim_start_matches('m').parse().unwrap_or(NEVER);
+            findings.add("a message has reached a client of another API", &[call, record.at]);
         }
     }
 }
@@ -228,7 +241,7 @@ fn loss(
     }
     let recovered = facts.causes.recovery_after(call.ended);
     let is_proof = |later: &CallFacts<'_>| later.target == call.target || later.name > recovered;
-    let at = arrival_after(facts, call, connection, is_proof).or(rest(facts, connection))?;
+    let at = arrival_after(facts, call, connection, is_proof).or(rest(facts, call, connection))?;
     Some(("an accepted message is missing", at))
 }
 
@@ -254,7 +267,7 @@ fn loss_from_history(
         None if is_closed_after(call, connection) => {
             ("a close has lost the last message", connection.ended)
         }
-        None => ("a history's message is missing", rest(facts, connection)?),
+        None => ("a history's message is missing", rest(facts, call, connection)?),
     };
     // A client that leaves gets only what is in its queue.
     let has_left = removals.iter().any(|one| one.is_by_client && one.began < at.min(removed));
@@ -278,6 +291,7 @@ fn arrival_after(
     later.find(|(name, _)| facts.calls.get(name).is_some_and(&fits)).map(|(_, at)| *at)
 }
 
-fn rest(facts: &Facts<'_>, connection: &Connection<'_>) -> Option<Time> {
-    facts.is_at_rest(connection).then_some(facts.at_rest)
+/// Handlers may still post afterwards, while the client leaves.
+fn rest(facts: &Facts<'_>, call: &CallFacts<'_>, connection: &Connection<'_>) -> Option<Time> {
+    (facts.is_at_rest(connection) && call.ended < facts.at_rest).then_some(facts.at_rest)
 }

@@ -28,6 +28,7 @@ type Checker = fn(&Facts<'_>, &mut Findings);
 /// The names are those in the table of docs/developing.md.
 pub const CHECKERS: &[(&str, Checker)] = &[
     ("recipients", messages::recipients),
+    ("neighbours", messages::neighbours),
     ("once", messages::once),
     ("order", messages::order),
     ("delivery", messages::delivery),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Findings;
 use super::facts::{Connection, Facts};
-use crate::swarm::history::{ClientKind, Event, Operation, Seen, Target, Time};
+use crate::swarm::history::{ClientKind, Event, NEVER, Operation, Seen, Target, Time};
 use crate::swarm::plan::{Feature, PRESENCE_GROUPS, VALUES_GROUP};
 
 /// A reader never goes back to an older value, and reaches the newest of each key.
@@ -87,7 +87,10 @@ pub(super) fn lists(facts: &Facts<'_>, findings: &mut Findings) {
             };
             if !is_right {
                 let [join, removal] = membership.evidence(&call.target, call.ended);
-                let evidence = [connection.name, connection.opened, join, removal, call.name];
+                let Connection { name, opened, ended, .. } = *connection;
+                let close = connection.closes.first().copied().unwrap_or(NEVER);
+                let disconnected = connection.disconnected();
+                let evidence = [name, opened, join, removal, close, ended, disconnected, call.name];
                 findings.add("a list is wrong about a connection", &evidence);
             }
         }

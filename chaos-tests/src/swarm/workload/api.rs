@@ -1,4 +1,4 @@
-//! Makes one attempt of a backend's call, by gRPC or at `@connections`.
+//! Makes one attempt of a backend's call, by gRPC or by HTTP.
 
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Bytes;
@@ -9,10 +9,11 @@ use posthorn_proto::v1::ban_service_client::BanServiceClient;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::{self, Audience, Reached};
+use serde_json::Value;
 use tonic::{Request, Status};
 use tonic_types::StatusExt as _;
 
-use super::{BLOCK_S, CLOSE_CODE, Node, Shared};
+use super::{BLOCK_S, CLOSE_CODE, Node, Shared, text};
 use crate::audiences::audience_in;
 use crate::authorized;
 use crate::cells::TOKEN;
@@ -33,6 +34,9 @@ pub(super) struct Attempt<'a> {
 
 impl Attempt<'_> {
     pub(super) async fn make(&self) -> Answer {
+        if self.call.has(Feature::HttpPosts) || self.call.has(Feature::ShortPaths) {
+            return self.send_by_http().await;
+        }
         match (&self.call.operation, &self.call.target) {
             (Operation::Send { .. } | Operation::Close, Target::Connection(connection)) => {
                 self.for_connection(self.shared.id_of(*connection)).await
@@ -85,30 +89,23 @@ impl Attempt<'_> {
             let mut close = v1::DeleteConnectionRequest { connection_id, ..Default::default() };
             close.close_code = CLOSE_CODE.into();
             service.delete_connection(self.request(close)).await?;
-        } else if self.call.has(Feature::HttpPosts) {
-            self.post_by_http(&connection_id).await?;
         } else {
             service.post_to_connection(self.request(self.post(&connection_id, self.name))).await?;
         }
         Ok(Reply::default())
     }
 
-    async fn post_by_http(&self, id: &str) -> Result<(), Failure> {
-        let url = format!("http://{}/{NAME}/{NAME}/@connections/{id}", self.node.listeners.api);
-        let body = Full::new(Bytes::from(self.text(self.name)));
-        let mut request = hyper::Request::post(url).body(body).expect("the request is valid");
-        *request.headers_mut() = self.request(()).into_parts().0.into_headers();
-        let response = Client::builder(TokioExecutor::new()).build_http().request(request).await;
-        let response = response.map_err(|error| Failure::new(TRANSPORT, format!("{error:?}")))?;
-        let status = response.status();
-        let reason = match status.as_str() {
-            "200" => return Ok(()),
-            "410" => "CONNECTION_GONE",
-            "429" => "CLIENT_TOO_SLOW",
-            other => other,
+    async fn send_by_http(&self) -> Answer {
+        let mut path = match &self.call.target {
+            Target::Connection(one) => format!("/{NAME}/@connections/{}", self.shared.id_of(*one)),
+            Target::User(user) => format!("/{NAME}/@users/{user}"),
+            Target::Group(group) => format!("/{NAME}/@groups/{group}"),
+            Target::Stage => unreachable!("no path stands for a whole stage"),
         };
-        let body = response.into_body().collect().await.unwrap_or_default().to_bytes();
-        Err(Failure::new(reason, String::from_utf8_lossy(&body)))
+        if !self.call.has(Feature::ShortPaths) {
+            path = format!("/{NAME}{path}");
+        }
+        post_at(&self.node, &path, self.request(self.text(self.name))).await
     }
 
     async fn for_audience(&self) -> Answer {
@@ -249,6 +246,39 @@ impl From<Status> for Failure {
         let reason = status.get_details_error_info().map(|info| info.reason);
         let detail = format!("{:?}: {}", status.code(), status.message());
         Failure::new(reason.as_deref().unwrap_or(TRANSPORT), detail)
+    }
+}
+
+/// Sends a text to `@connections`, `@groups` or `@users`, with the metadata as headers.
+pub(super) async fn post_at(node: &Node, path: &str, message: Request<String>) -> Answer {
+    let (metadata, _, message) = message.into_parts();
+    let request = hyper::Request::post(format!("http://{}{path}", node.listeners.api));
+    let mut request = request.body(Full::new(Bytes::from(message))).expect("the request is valid");
+    *request.headers_mut() = metadata.into_headers();
+    let response = Client::builder(TokioExecutor::new()).build_http().request(request).await;
+    let response = response.map_err(|error| Failure::new(TRANSPORT, format!("{error:?}")))?;
+    let status = response.status();
+    let body = response.into_body().collect().await;
+    let body = body.map_err(|error| Failure::new(TRANSPORT, format!("{error:?}")))?.to_bytes();
+    let fields: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let reason = match (status.as_str(), fields["reason"].as_str()) {
+        ("200", _) => return Ok(reply_of_json(&fields)),
+        (_, Some(reason)) => reason,
+        ("410", None) => "CONNECTION_GONE",
+        ("429", None) => "CLIENT_TOO_SLOW",
+        (other, None) => other,
+    };
+    Err(Failure::new(reason, String::from_utf8_lossy(&body)))
+}
+
+fn reply_of_json(fields: &Value) -> Reply {
+    let count = |name: &str| fields[name].as_u64().unwrap_or_default();
+    Reply {
+        rejected: count("rejected"),
+        unknown_nodes: count("unknownNodes") as u32,
+        absent_cells: count("absentCells") as u32,
+        position: text(&fields["position"]),
+        ..Reply::default()
     }
 }
 

@@ -102,6 +102,9 @@ impl Application {
             return call;
         }
         self.sometimes(&mut call, SingleAttempts);
+        if call.target != Target::Stage && self.sometimes(&mut call, ShortPaths) {
+            return call;
+        }
         if matches!(call.target, Target::Connection(_)) && !self.sometimes(&mut call, HttpPosts) {
             self.sometimes(&mut call, WaitFor);
         }
@@ -115,6 +118,9 @@ impl Application {
             1..5 => self.message(user.clone()),
             _ => self.message(Target::Group(group.to_owned())),
         };
+        if call.has(ShortPaths) {
+            return call;
+        }
         if call.target == user && self.shared.plan.has_history(&user) {
             self.sometimes(&mut call, Arrivals);
         }

@@ -62,6 +62,8 @@ impl Handler {
             if query["unwelcome"].is_string() {
                 output.status = UNWELCOME;
             }
+        }
+        if invocation.route == "$connect" {
             for (name, header) in [("user", "posthorn-user-id"), ("groups", "posthorn-groups")] {
                 output.headers.extend(query[name].as_str().map(|value| (header, value.to_owned())));
             }

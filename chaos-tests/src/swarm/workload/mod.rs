@@ -10,7 +10,9 @@ mod backend;
 mod bursts;
 mod caller;
 mod client;
+mod early_calls;
 mod handler;
+mod neighbour;
 mod releaser;
 mod session;
 mod socket;
@@ -155,7 +157,17 @@ impl Workload {
                 self.applications.spawn(releaser.run(chance.fork()));
             }
         }
+        if shared.plan.has(Feature::ShortPaths) {
+            for node in 0..shared.plan.cells.len() {
+                self.others.spawn(neighbour::run(shared.clone(), node));
+            }
+        }
         self.others.spawn(stalls::watch(shared.clone()));
+    }
+
+    /// Calls a node by short paths without waiting for it to be ready, until the token is cancelled.
+    pub(super) fn call_starting_node(&mut self, node: usize, healthy: CancellationToken) {
+        self.applications.spawn(early_calls::run(self.shared.clone(), node, healthy));
     }
 
     /// Call this before the fault begins.
@@ -261,11 +273,14 @@ impl Workload {
         }
         loop {
             sleep(POLL + began.elapsed() / 3).await;
+            // Clients and handlers go on during the check, so the event gets the time before it.
+            let at = self.history().record(Event::Trial);
             let mut records = self.history().records();
-            records.push(Record { at: self.history().now() + 1, event: event.clone() });
+            records.retain(|record| record.at < at);
+            records.push(Record { at, event: event.clone() });
             let violations = check_aside(records).await;
             if violations.is_empty() || began.elapsed() > PATIENCE {
-                self.history().record(event);
+                self.history().replace(at, event);
                 return violations;
             }
         }

@@ -49,6 +49,11 @@ impl Story {
         self.add(Event::Backend(Invocation { id, route, status, ..Invocation::default() }));
     }
 
+    fn post_with(&mut self, feature: Feature) -> Time {
+        let post = Call::new(0, SEND, Target::Connection(self.client));
+        self.add(Event::Call(Call { features: vec![feature], ..post }))
+    }
+
     fn fail_post(&mut self, node: usize, status: &str) {
         let post = self.add(Event::Call(Call::new(0, SEND, Target::Connection(self.client))));
         self.add(Event::Failed(post, Failure { node, ..Failure::new(status, "") }));
@@ -204,5 +209,46 @@ fn a_post_does_not_time_out_while_its_nodes_work() {
         story.fault(effect);
         story.fail_post(1, TIMEOUT);
         assert_eq!(story.violated(), ["errors"], "{effect:?}");
+    }
+}
+
+#[test]
+fn a_client_that_leaves_in_the_end_may_miss_only_posts_that_end_after_the_rest() {
+    for is_late in [false, true] {
+        let mut story = Story::plain(&[]);
+        let post = story.post_with(Feature::MainPath);
+        let mut events = [Event::Done(post, Reply::default()), Event::AtRest];
+        events.rotate_left(is_late.into());
+        for event in events {
+            story.add(event);
+        }
+        story.see(Seen::Left);
+        story.assert_excused("delivery", is_late);
+    }
+}
+
+#[test]
+fn only_a_client_that_has_paused_reads_the_close_behind_a_failed_post_late() {
+    for has_paused in [false, true] {
+        let mut story = Story::plain(&[]);
+        story.records[0].event = Event::Plan(Plan::fixed(3, &[Feature::ShortLifetime]));
+        let post = story.post_with(Feature::WaitFor);
+        story.see(if has_paused { Seen::Paused } else { Seen::Flushed });
+        story.add(Event::Failed(post, Failure::new("OUTCOME_UNKNOWN", "")));
+        story.see(Seen::Ended(Some(1001), String::new()));
+        story.assert_excused("errors", has_paused);
+    }
+}
+
+#[test]
+fn a_shared_cpu_excuses_only_a_short_timeout() {
+    for (shares_cpu, seconds, is_excused) in [(true, 2, true), (true, 8, false), (false, 2, false)]
+    {
+        let mut story = Story::plain(&[]);
+        story.records[0].event = Event::Plan(Plan { shares_cpu, ..Plan::fixed(3, &[]) });
+        let post = story.post_with(Feature::Posts);
+        let failure = Failure { took: seconds * SECOND, ..Failure::new(TIMEOUT, "") };
+        story.add(Event::Failed(post, failure));
+        story.assert_excused("errors", is_excused);
     }
 }

@@ -2,7 +2,7 @@
 
 mod main_path;
 
-use super::{CHECKERS, check};
+use super::{CHECKERS, check, explain};
 use crate::swarm::history::*;
 use crate::swarm::plan::Feature::{Copies, Histories};
 use crate::swarm::plan::Plan;
@@ -114,6 +114,7 @@ const WRONG: &[(&str, fn(&mut Story))] = &[
         story.call(Operation::Remove("chat-0".into()), "ann");
         story.deliver("chat-0", None);
     }),
+    ("neighbours", |story| _ = story.add(Event::Neighbour("m1".into()))),
     ("once", |story| {
         let call = story.deliver("chat-0", None);
         story.see(Seen::Message(call, None));
@@ -178,6 +179,12 @@ const WRONG: &[(&str, fn(&mut Story))] = &[
     ("ends", |story| story.see(Seen::Lost(None))),
     ("finality", |story| {
         story.call(Operation::Close, "ann");
+        story.deliver("chat-0", None);
+    }),
+    ("finality", |story| {
+        story.fault(Effect::Crash(2));
+        let post = story.add(Event::Call(Call::new(0, SEND, Target::Connection(story.client))));
+        story.add(Event::Failed(post, Failure::new("CONNECTION_GONE", "")));
         story.deliver("chat-0", None);
     }),
     ("bans", |story| {
@@ -281,5 +288,27 @@ fn a_frozen_node_may_replace_only_the_socket_of_a_client_that_has_tried_it() {
         }
         story.see(Seen::Lost(None));
         assert_eq!(story.violated().is_empty(), has_tried);
+    }
+}
+
+#[test]
+fn a_list_may_show_either_of_two_overlapping_changes_but_no_disconnected_member() {
+    for is_disconnected in [false, true] {
+        let mut story = Story::new();
+        let removal = Call::new(0, Operation::Remove("chat-0".into()), Target::User("ann".into()));
+        let join = Call::new(0, Operation::Add("chat-0".into()), Target::Connection(story.client));
+        for call in [removal, join].map(|call| story.add(Event::Call(call))) {
+            story.add(Event::Done(call, Reply::default()));
+        }
+        story.fault(Effect::Silence(0));
+        if is_disconnected {
+            let [id, route] = ["first", "$disconnect"].map(String::from);
+            story.add(Event::Backend(Invocation { id, route, ..Invocation::default() }));
+        }
+        let page = Reply { members: vec!["first".into()], ..Reply::default() };
+        story.call_with(Operation::List, "chat-0", page);
+        assert_eq!(story.violated(), Vec::from_iter(is_disconnected.then_some("lists")));
+        let text = explain(&story.records, &check(&story.records));
+        assert_eq!(text.contains("$disconnect"), is_disconnected);
     }
 }
