@@ -8,7 +8,7 @@ use posthorn_proto::v1::{PostToConnectionRequest, PostToConnectionsRequest, Wait
 #[tokio::test(flavor = "multi_thread")]
 async fn posts_that_wait_for_stalled_clients_delay_no_later_post() {
     let api = "api: { listen: \"{ip}:0\", allow_anonymous: true, post_timeout_ms: 60000 }";
-    let cluster = Cluster::of(2).steady().settings(api).start().await;
+    let cluster = Cluster::of(3).steady().settings(api).start().await;
     let awaited = |id: &str, text: &str| PostToConnectionRequest {
         wait_for: WaitFor::Answered.into(),
         ..post(id, text)
