@@ -1,9 +1,10 @@
-//! Keeps a publish from counting as complete if its own run is evicted while it is on its way.
+//! Keeps a request from counting as complete if its own run is evicted while it is on its way.
 //!
 //! A [flush](crate::standby::flush) does not wait for an evicted run. So a member may have moved to a node that does not get the
 //! publish. Its former owner knows of the eviction, and says so in its answer. A publisher that stops waiting for that answer
 //! knows of the eviction itself.
 
+use posthorn_types::ids::NodeRun;
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::publication::PublicationId;
@@ -33,19 +34,41 @@ pub(super) fn checked(host: &impl Host, publish: Option<PublicationId>, total: T
     if has_outlived_its_run(host, publish) { uncertain(total) } else { total }
 }
 
+/// For other requests, only the sender's lease shows that it has not been evicted meanwhile.
+pub(super) fn checked_by_lease(host: &impl Host, sender: Option<NodeRun>, total: Total) -> Total {
+    let has_lost_lease = sender.is_some() && host.lease_status().may_act() != sender;
+    if has_lost_lease && total.is_ok() { uncertain(total) } else { total }
+}
+
 #[cfg(test)]
 mod tests {
     use posthorn_cluster::directory::{Command, TopicChange};
     use posthorn_cluster::update_batcher::Change;
-    use posthorn_types::ids::NodeRun;
+    use posthorn_types::message::command::Command::Get;
 
     use super::*;
-    use crate::peers::request::{Broadcast, Lost};
+    use crate::peers::request::{Broadcast, Lost, PeerReply};
     use crate::peers::rpc::Verdict;
     use crate::tests::*;
 
     fn unknown_nodes(total: Total) -> Option<u32> {
         total.ok().map(|sum| sum.nodes_unknown)
+    }
+
+    #[test]
+    fn a_count_is_uncertain_if_its_sender_has_lost_its_lease_meanwhile() {
+        for is_paused in [false, true] {
+            let node = node(&[HERE, OTHER]);
+            let added = TopicChange { topic: group("room").id(), is_added: true };
+            node.host.commit_other(Change::Topic(added));
+            let results = Results::new();
+            let request = AudienceRequest::new(group("room"), Get);
+            node.publisher.send(request, node.host.deadline(), None, results.map(unknown_nodes));
+            node.host.pass_ms(1);
+            node.host.is_paused.store(is_paused, std::sync::atomic::Ordering::SeqCst);
+            node.host.reply("broadcast", Ok(PeerReply::Broadcast(Ok(Reached::default()))));
+            assert_eq!(results.take(), [Some(u32::from(is_paused))]);
+        }
     }
 
     #[test]

@@ -229,7 +229,9 @@ impl<H: Host> Publisher<H> {
     ) {
         let this = self.clone();
         let request = completion.request().clone();
+        let sender = self.host.lease_status().may_act();
         let on_round = move |total: Total| {
+            let total = evicted::checked_by_lease(&*this.host, sender, total);
             let version = this.host.directory(|all| all.version());
             match total.map(|round| completion.on_round(round, version)).transpose() {
                 Some(total) => then(total),
