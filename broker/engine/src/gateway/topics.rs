@@ -55,9 +55,13 @@ impl Topics {
     }
 
     /// While definitions change, a stage may have connections although this node does not know it.
+    /// They do not count at a node that is still joining, because it lacks the stage's histories.
     pub fn has_stage(&self, api: &str, stage: &str) -> bool {
         let stages = self.stages.load();
         stages.named(api, stage).is_some() || stages.deployed.slot(api, stage).is_some() || {
+            if stages.may_lack_names(self.consensus.lease().held().is_some()) {
+                return false;
+            }
             let all = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone };
             self.consensus
                 .replica()
