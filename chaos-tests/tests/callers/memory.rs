@@ -2,16 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use futures_util::{StreamExt as _, stream};
 use nix::sys::signal::Signal;
 use posthorn_chaos::cgroup::ControlGroup;
 use posthorn_chaos::{eventually, processors, raw, tools};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
-use tokio::net::TcpSocket;
+use tokio::net::TcpStream;
 
-use crate::caller::{Caller, Library, Load, Protocol};
+use crate::caller::{Caller, Library, Load, Protocol, Report};
 use crate::second_backend::SecondBackend;
 use crate::site::{CALLED, HEALTHY, OWNER, Route, Site};
 
@@ -22,7 +22,7 @@ const FULL_BYTES: u64 = 500 * MIB;
 const TINY: &[usize] = &[1];
 const SMALL: &[usize] = &[200];
 const LARGE: &[usize] = &[128 * 1024];
-/// The time for which all callers post at once.
+/// The minimum time for which all callers post at once.
 const FLOOD: Duration = Duration::from_secs(45);
 /// Each of these loads has its own process, with many connections.
 const CROWDS: [Load; 4] = [
@@ -47,6 +47,8 @@ async fn full_queues_fit_into_the_limit_of_the_chart() {
     let check_peaks = |step: &str| {
         let peaks = groups.each_ref().map(|group| group.memory_peak_bytes() / MIB);
         println!("{:.0?}, {step}: the nodes have used up to {peaks:?} MiB", began.elapsed());
+        let resident = site.cluster.node(CALLED).resident_most_kib() / 1024;
+        println!("without its sockets, the called node has used up to {resident} MiB");
         assert!(peaks.iter().all(|peak| peak * MIB < limit), "a node has reached its limit");
     };
 
@@ -81,10 +83,7 @@ async fn full_queues_fit_into_the_limit_of_the_chart() {
 async fn stalled_clients(site: &Site, node: usize, count: usize) -> Vec<String> {
     let ids = stream::iter(0..count).map(async |_| {
         let mut socket = eventually("a handshake", || async {
-            let socket = TcpSocket::new_v4().unwrap();
-            // The kernel sizes a socket's buffer by its segments, which are huge on loopback.
-            socket2::SockRef::from(&socket).set_tcp_mss(1460).unwrap();
-            let mut socket = socket.connect(site.cluster.node(node).at("edge")).await.unwrap();
+            let mut socket = TcpStream::connect(site.cluster.node(node).at("edge")).await.unwrap();
             (raw::ask(&mut socket, raw::HANDSHAKE.as_bytes()).await.0 == 101).then_some(socket)
         })
         .await;
@@ -145,16 +144,24 @@ async fn fill(site: &Site, node: usize, caller: &mut Caller, ids: &[String], byt
     panic!("the outboxes of node {node} do not fill: {:?}", caller.report.summary());
 }
 
+/// All callers post to a stalled node, at least until each call of the first has its outcome.
 async fn flood(callers: &mut [(Caller, Load)], ids: &[String]) {
-    let endless = join_all(callers.iter_mut().map(async |(caller, load)| {
+    let ((first, calls), others) = callers.split_first_mut().unwrap();
+    let endless = others.iter_mut().map(async |(caller, load)| {
         loop {
             caller.post(ids, *load).await;
         }
-    }));
-    let _: Result<Vec<()>, _> = tokio::time::timeout(FLOOD, endless).await;
-    for (caller, _) in callers {
-        println!("{:.600}", format!("{:?}", caller.report.summary()));
+    });
+    first.report = Report::default();
+    tokio::select! {
+        _ = join(first.post(ids, *calls), tokio::time::sleep(FLOOD)) => (),
+        _ = join_all(endless) => (),
     }
+    let outcomes = first.report.summary();
+    println!("{outcomes:?}");
+    assert!(outcomes.contains_key("14 BUSY"), "no queue was full");
+    let expected = ["14 BUSY", "14 OWNER_UNREACHABLE", "4 OUTCOME_UNKNOWN"];
+    assert!(outcomes.keys().all(|outcome| expected.contains(&outcome.as_str())));
 }
 
 async fn outbox_bytes(site: &Site, node: usize) -> u64 {

@@ -17,6 +17,10 @@ use crate::site::CALLED;
 
 /// The default of `api.post_timeout_ms`.
 const POST_TIMEOUT: Duration = Duration::from_secs(10);
+/// More HTTP calls than this may fill the listener.
+const SOCKETS: usize = 1_000;
+/// After this time, a full listener rejects the sockets on which a busy caller has not yet written.
+const LISTENER_PATIENCE: Duration = Duration::from_secs(5);
 
 const NO_RESPONSE: i32 = -1;
 const OK: i32 = 0;
@@ -41,7 +45,7 @@ impl Run<'_> {
             match self.promised_arrivals(number, outcome) {
                 Some(promised) if promised.contains(&count) => (),
                 Some(_) => {
-                    violations.push(format!("a post arrived {count} times after: {outcome}"))
+                    violations.push(format!("a post arrived {count} times after: {outcome}"));
                 }
                 None => violations.push(format!("nothing explains: {outcome}")),
             }
@@ -96,6 +100,7 @@ impl Run<'_> {
             OK | 200 => Some(1..=1),
             NOT_FOUND | 410 if is_gone => Some(0..=0),
             DEADLINE_EXCEEDED | 504 if status.after >= POST_TIMEOUT => Some(0..=1),
+            503 if self.load.posts > SOCKETS && status.after >= LISTENER_PATIENCE => Some(0..=0),
             // A node that shuts down responds to each call that it performs.
             UNAVAILABLE | 502 | 503 | NO_RESPONSE if is_drained_call => Some(0..=0),
             _ => None,

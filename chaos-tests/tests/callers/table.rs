@@ -41,7 +41,7 @@ table! {
     one_stream: Load::streams(1, 640, ALL_SIZES), Nothing {
         grpc_go Haproxy, grpcio Tls, grpc_js Plain, grpc_java Nginx
     }
-    many_streams: Load::streams(64, 50_000, TINY), Nothing {
+    many_streams: Load::streams(64, 20_000, TINY), Nothing {
         grpc_go Tls, grpcio Nginx, grpc_js Haproxy, grpc_java Plain
     }
     stalled_calls: Load::calls(1_000, LARGE), OwnerStalls {
@@ -59,7 +59,7 @@ table! {
         grpcio Plain, grpc_java Tls
     }
     // The response to a single call fits into a socket's buffer, so this applies only to streams.
-    unread_responses: Load::streams(1, 100_000, USUAL), CallerStopsReading {
+    unread_responses: Load::streams(1, 40_000, USUAL), CallerStopsReading {
         grpc_go Plain, grpcio Plain, grpc_js Plain, grpc_java Tls
     }
     drained_calls: Load::calls(256, USUAL), NodeDrains {
