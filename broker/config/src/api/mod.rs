@@ -14,7 +14,7 @@ mod signing;
 mod stage_variables;
 #[cfg(test)]
 mod tests;
-mod topics;
+pub(crate) mod topics;
 mod unreachable;
 
 use std::collections::BTreeMap;

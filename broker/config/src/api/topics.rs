@@ -210,7 +210,7 @@ impl RawHistory {
 
 /// Whether the pattern `own` matches every name that `other` matches. It tries names with nothing, little and much in the place
 /// of each wildcard.
-pub(super) fn covers(own: &str, other: &str) -> bool {
+pub(crate) fn covers(own: &str, other: &str) -> bool {
     // No pattern has this character, so only a wildcard matches it.
     const ANY: &str = "\u{10ffff}";
     let Ok(pattern) = own.parse::<Pattern>() else { return false };
