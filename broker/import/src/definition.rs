@@ -303,6 +303,8 @@ impl<'a> DefinitionBuilder<'a> {
             self.note(api, "", "has no stage in this file: the stage `prod` was added");
             definitions.insert("prod".to_owned(), json!({}));
         }
+        // By default, a stage also has a hub, which API Gateway does not.
+        definitions.values_mut().for_each(|stage| stage["clients"] = json!(["plain"]));
         definitions
     }
 

@@ -5,6 +5,7 @@
 //! to a common form, `Resource`. `definition` creates API definitions from these. This module does no
 //! I/O.
 
+mod api_ids;
 mod cloudformation;
 mod definition;
 mod functions;
@@ -213,6 +214,7 @@ pub fn convert(files: &[File]) -> Result<Converted, ImportError> {
                 .map(|one| Resource { address: document.address(&one.address), ..one }),
         );
     }
+    api_ids::make_deployable(&mut resources, &mut notes);
     let (mut taken, mut apis) = (BTreeMap::<Kind, BTreeSet<String>>::new(), BTreeSet::new());
     for resource in &mut resources {
         resource.key = unique_key(&resource.key, taken.entry(resource.kind).or_default());
@@ -222,6 +224,11 @@ pub fn convert(files: &[File]) -> Result<Converted, ImportError> {
         }
     }
     definition::convert(&resources, notes)
+}
+
+/// Whether a text has one of the formats that [`convert`] reads.
+pub fn is_convertible(text: &str) -> bool {
+    read(text).is_ok()
 }
 
 fn read(text: &str) -> Result<Parsed, String> {

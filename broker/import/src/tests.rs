@@ -243,7 +243,7 @@ Resources:
 ";
     let api = api_of(template, &[]).unwrap();
     assert_eq!(api["route_selection_expression"], "$request.body.op");
-    assert_eq!(api["stages"], json!({ "default": {} }));
+    assert_eq!(api["stages"], json!({ "default": { "clients": ["plain"] } }));
     assert_eq!(api["routes"]["$connect"]["authorizer_id"], "AConnectAuthorizer");
     assert_eq!(api["authorizers"]["AConnectAuthorizer"]["authorizer_uri"], "door");
     let route = json!({ "target": "integrations/AGoIntegration" });
@@ -420,6 +420,7 @@ fn an_export_of_pulumi_is_converted_with_its_blocks_and_secrets() {
             "hi": { "target": "integrations/greet", "route_response_selection_expression": "$default" },
         },
         "stages": { "$default": {
+            "clients": ["plain"],
             "stage_variables": { "myKey": "s" },
             "route_settings": { "$connect": { "throttling_rate_limit": 5, "throttling_burst_limit": 9 } },
         } },
@@ -443,4 +444,23 @@ fn an_export_of_two_templates_and_a_no_break_space_in_a_type_are_errors() {
     assert!(twice.contains("two templates export `id`"), "{twice}");
     let spaced = errors(vec![RESOURCES.replace("::Route", "::Route\u{a0}")]);
     assert!(spaced.contains("no-break space"), "{spaced}");
+}
+
+#[test]
+fn a_reserved_id_is_replaced_by_the_name_if_that_is_free() {
+    for (name, expected) in
+        [("board", "board"), ("a board", "Api-ws"), ("client", "Api-ws"), ("Shop", "Shop-2")]
+    {
+        let template = format!(
+            "Resources:\n  \
+             Api: {{ Type: AWS::ApiGatewayV2::Api, Properties: {{ ProtocolType: WEBSOCKET, Name: {name} }} }}\n  \
+             Shop: {{ Type: AWS::ApiGatewayV2::Api, Properties: {{ ProtocolType: WEBSOCKET }} }}\n  \
+             M: {{ Type: AWS::ApiGatewayV2::ApiMapping, Properties: {{ ApiId: !Ref Api, Stage: prod, DomainName: a.test }} }}\n"
+        );
+        let Converted { definition, notes } = convert(&template, &Parameters::new()).unwrap();
+        assert_eq!(definition["apis"][expected]["name"], name);
+        assert!(definition["apis"]["Shop"]["name"].is_null());
+        assert_eq!(definition["domain_names"]["a.test"]["api_mappings"][0]["api_id"], expected);
+        assert!(notes[0].text.ends_with(&format!("has the ID `{expected}`")), "{notes:?}");
+    }
 }

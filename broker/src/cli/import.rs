@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use posthorn_base::text_file;
 use posthorn_config::check_definitions;
 use posthorn_import::{
-    Converted, File, ImportError, Note, Parameters, convert, parameters_of_stack,
+    Converted, File, ImportError, Note, Parameters, convert, is_convertible, parameters_of_stack,
 };
 use serde_json::Value;
 
@@ -41,6 +41,11 @@ pub(super) fn import(arguments: &ImportArguments) -> Exit {
         ImportError::Unreadable { .. } => (),
     }
     Exit::Usage
+}
+
+/// Whether a file has a format that the command converts.
+pub(super) fn can_read(file: &Path) -> bool {
+    read(file).is_ok_and(|text| is_convertible(&text))
 }
 
 /// Reads the files, each with the parameters that apply to it.

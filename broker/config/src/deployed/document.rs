@@ -3,6 +3,8 @@
 //! Later releases must compile a stored document with the same meaning. So a stricter check belongs
 //! in [`Document::parse`], as a warning: exports are restored through it.
 
+mod quotations;
+
 use std::path::Path;
 
 use serde_json::{Value, json};
@@ -10,6 +12,7 @@ use serde_json::{Value, json};
 use crate::api::read_schema;
 use crate::api_file::RawApiFile;
 use crate::blanks::Blanks;
+use crate::deployed::document::quotations::without_secrets;
 use crate::error::{ConfigError, DUPLICATE_KEY, Fault};
 use crate::findings::{ConfigErrors, Findings, Scope};
 use crate::grants::RESERVED_IDS;
@@ -60,7 +63,8 @@ impl Document {
         (format == Document::FORMAT).then(|| Document { id: id.to_owned(), api })
     }
 
-    /// The APIs of a file, with the contents of each `schema_file`. Also returns warnings.
+    /// The APIs of a file, with the contents of each `schema_file`. Also returns warnings. No error
+    /// quotes a secret.
     pub fn all_in(file: &Path) -> Result<(Vec<Document>, Vec<ConfigError>), ConfigErrors> {
         let findings = Findings::default();
         let whole = findings.at(file, "");
@@ -82,7 +86,13 @@ impl Document {
             }
             Some(documents)
         });
-        findings.finish(documents)
+        let masked = |errors: ConfigErrors| errors.0.iter().map(without_secrets).collect();
+        findings.finish(documents).map_err(|errors| ConfigErrors(masked(errors)))
+    }
+
+    /// Whether the nodes' own paths begin with this ID, so that no deployment can have it.
+    pub fn is_reserved(id: &str) -> bool {
+        RESERVED_IDS.contains(&&*id.to_ascii_lowercase())
     }
 
     pub fn api_id(&self) -> &str {
@@ -131,7 +141,7 @@ impl Document {
 
     fn check_limits(&self, findings: &Scope<'_>) {
         let key = format!("apis.{}", self.id);
-        if RESERVED_IDS.contains(&&*self.id.to_ascii_lowercase()) {
+        if Document::is_reserved(&self.id) {
             findings.error(Fault::new(&key, "this ID is reserved for the nodes' own paths"));
         }
         let limit = |place: &str, count: usize, max: usize, things: &str| {
@@ -170,9 +180,9 @@ impl Document {
     }
 }
 
-/// The first errors or warnings of a document, each as `KEY: RULE`.
+/// The first errors or warnings of a document, each as `KEY: RULE`, without secrets.
 pub fn lines_of(findings: &[ConfigError]) -> Vec<String> {
-    let line = |ConfigError { key, rule, .. }: &ConfigError| {
+    let line = |ConfigError { key, rule, .. }: ConfigError| {
         // The list of all keys is long, and a guess is more useful.
         let unknown = rule.split_once(", expected one of").zip(rule.rsplit_once(": did you mean"));
         let mut line = match unknown {
@@ -185,7 +195,7 @@ pub fn lines_of(findings: &[ConfigError]) -> Vec<String> {
         }
         line.replace(char::is_control, " ")
     };
-    findings.iter().take(LINES_MAX).map(line).collect()
+    findings.iter().take(LINES_MAX).map(without_secrets).map(line).collect()
 }
 
 /// Finds the place in a file that one of [`lines_of`] is about.

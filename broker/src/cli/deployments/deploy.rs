@@ -11,7 +11,7 @@ use super::arguments::{ChangeArguments, DeployArguments, RollbackArguments};
 use super::change::Change;
 use super::service::Service;
 use super::{fail, invalid_file, warn};
-use crate::cli::Exit;
+use crate::cli::{Exit, import};
 
 pub(super) async fn deploy(arguments: &DeployArguments) -> Result<(), Exit> {
     let DeployArguments { file, promote, stages, change, call } = arguments;
@@ -73,9 +73,15 @@ fn requests_for(
         |rule: &str, next| fail(Exit::Usage, &format!("{}: {rule}", file.display()), next);
     let (documents, warnings) = Document::all_in(file).map_err(|errors| {
         // A pipe cannot be read twice.
-        match file.is_file() && Export::read(file).is_ok() {
-            true => invalid("is an export", Some("use `posthorn apis restore`")),
-            false => invalid_file(&errors),
+        if !file.is_file() {
+            invalid_file(&errors)
+        } else if Export::read(file).is_ok() {
+            invalid("is an export", Some("use `posthorn apis restore`"))
+        } else if import::can_read(file) {
+            let next = "convert it with `posthorn import FILE > api.yaml`, and deploy the result";
+            invalid("describes resources on AWS, and is not an API file", Some(next))
+        } else {
+            invalid_file(&errors)
         }
     })?;
     for warning in warnings {

@@ -40,7 +40,7 @@ fn a_template_of_the_cdk_is_converted() {
                 "integration_responses": { "$default": {} },
             },
         },
-        "stages": { "live": {} },
+        "stages": { "live": { "clients": ["plain"] } },
     } } });
     assert_eq!(definition, expected);
     assert_eq!(notes.len(), 3, "{notes:#?}");
@@ -62,12 +62,14 @@ fn the_last_value_of_a_repeated_key_counts_with_a_warning() {
         "Resources.Stage",
     ];
     let in_json = ["Resources.Stage", "Resources.Stage.Properties.StageName"];
+    let plain = json!({ "clients": ["plain"] });
+    let described = json!({ "clients": ["plain"], "description": "last" });
     for (file, stages, keys) in [
-        ("repeated.yaml", json!({ "last": {}, "other": { "description": "last" } }), &in_yaml[..]),
-        ("repeated.json", json!({ "last": {} }), &in_json[..]),
+        ("repeated.yaml", json!({ "last": plain, "other": described }), &in_yaml[..]),
+        ("repeated.json", json!({ "last": plain }), &in_json[..]),
     ] {
         let (definition, notes) = import(file, &[]);
-        assert_eq!(definition["apis"]["Api"]["stages"], stages, "{file}");
+        assert_eq!(definition["apis"]["Api-ws"]["stages"], stages, "{file}");
         let rule = ": this key is repeated, and only its last value is used";
         let named =
             notes.iter().filter_map(|note| note.strip_prefix("warning: ")?.strip_suffix(rule));
@@ -115,11 +117,13 @@ fn a_template_of_the_serverless_framework_is_converted() {
             "integration_uri": "board-dev-connect",
         } },
         "stages": { "dev": {
+            "clients": ["plain"],
             "description": "Serverless Websockets",
             "default_route_settings": { "throttling_rate_limit": 50, "throttling_burst_limit": 5000 },
         } },
     } } });
-    assert_eq!((definition, notes), (expected, Vec::new()));
+    assert_eq!(definition, expected);
+    assert!(matches!(&notes[..], [only] if only.contains("rename the API")), "{notes:#?}");
 }
 
 #[test]
@@ -157,7 +161,7 @@ fn a_state_and_a_plan_of_terraform_are_converted() {
             "integration_uri": "arn:aws:lambda:eu-west-1:123456789012:function:feed",
             "timeout_in_millis": 29000,
         } },
-        "stages": { "live": { "route_settings": { "$default": {
+        "stages": { "live": { "clients": ["plain"], "route_settings": { "$default": {
             "throttling_rate_limit": 10,
             "throttling_burst_limit": 20,
         } } } },
@@ -173,7 +177,7 @@ fn a_state_and_a_plan_of_terraform_are_converted() {
             "integration_type": "AWS_PROXY",
             "integration_uri": "feed",
         } },
-        "stages": { "live": {} },
+        "stages": { "live": { "clients": ["plain"] } },
     } } });
     assert_eq!((definition, notes), (expected, Vec::new()));
 }
@@ -247,7 +251,7 @@ fn an_api_in_two_stacks_keeps_its_one_way_route() {
     assert!(output.status.success(), "{notes}");
     let api = &serde_json::from_slice::<Value>(&output.stdout).unwrap()["apis"]["Gate"];
     assert_eq!(api["routes"], json!({ "vote": { "target": "integrations/Count" } }));
-    assert_eq!(api["stages"], json!({ "$default": {} }));
+    assert_eq!(api["stages"], json!({ "$default": { "clients": ["plain"] } }));
     let expected =
         format!("warning: {second}: Vote: route_response_selection_expression: is omitted");
     assert!(notes.starts_with(&expected) && notes.lines().count() == 1, "{notes}");

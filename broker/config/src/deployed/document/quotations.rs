@@ -1,0 +1,119 @@
+//! Removes secrets from the errors and warnings of a document, which pipelines write to their logs.
+//!
+//! No rule quotes a secret setting. But a missing space or colon can make a secret part of a key,
+//! or of a value that the parser quotes.
+
+use crate::error::ConfigError;
+
+/// The ends of the names of the settings that may have a secret.
+const SETTINGS: [&str; 3] = ["_uri", "request_parameters", "stage_variables"];
+/// The parser's rules that go on with a quotation.
+const QUOTING_RULES: [&str; 4] =
+    ["invalid type: string \"", "invalid value: string \"", "unknown field `", "unknown variant `"];
+
+pub(super) fn without_secrets(error: &ConfigError) -> ConfigError {
+    let is_of_secret = SETTINGS.iter().any(|setting| error.key.ends_with(setting));
+    let rule = match quotation_in(&error.rule) {
+        Some([before, _, after]) if is_of_secret && before.ends_with('"') => {
+            format!("{before}…{after}")
+        }
+        Some([before, quoted, after]) => format!("{before}{}{after}", cut(quoted)),
+        None => error.rule.clone(),
+    };
+    let rule = rule.split_inclusive([' ', '`', '"']).map(without_query).collect();
+    ConfigError { key: cut(&error.key), rule, ..error.clone() }
+}
+
+/// The rule up to the quoted text, this text, and the rest.
+fn quotation_in(rule: &str) -> Option<[&str; 3]> {
+    let before = QUOTING_RULES.into_iter().find(|start| rule.starts_with(start))?;
+    let rest = &rule[before.len()..];
+    let end = rest.rfind("\", expected ").or_else(|| rest.rfind("`, expected "));
+    let (quoted, after) = rest.split_at(end.unwrap_or(rest.len()));
+    Some([before, quoted, after])
+}
+
+/// Ends a text where a name that may have a secret ends, or where a query or a literal begins.
+fn cut(text: &str) -> String {
+    let is_of_name = |letter: char| letter.is_alphanumeric() || "._-$[]".contains(letter);
+    let end_of_name = |part: &str| {
+        let start = text.find(part)?;
+        Some(start + text[start..].find(|letter| !is_of_name(letter))?)
+    };
+    let names = SETTINGS.into_iter().chain(["integration.request."]).filter_map(end_of_name);
+    let query = text.find("://").and_then(|start| Some(start + text[start..].find('?')?));
+    let literal = text.find("\"'");
+    let end = names.chain(query).chain(literal).min();
+    end.map_or_else(|| text.to_owned(), |end| format!("{}…", &text[..end]))
+}
+
+/// `word` ends with its delimiter.
+fn without_query(word: &str) -> String {
+    let Some((address, query)) = word.split_once('?').filter(|(own, _)| own.contains("://")) else {
+        return word.to_owned();
+    };
+    let delimiter = &query[query.trim_end_matches([' ', '`', '"']).len()..];
+    format!("{address}…{delimiter}")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::check_definitions;
+
+    const BLOCKS: &str = r#"apis:
+  a:
+    integrations:
+      b:
+        integration_type: HTTP_PROXY
+        integration_uri: http://c/?key=sesame
+        request_parameters:
+          integration.request.header.A: "'Bearer sesame'"
+    authorizers:
+      d:
+        authorizer_uri: http://c/?key=sesame
+    stages:
+      e: {}
+"#;
+    const FLOW: &str = r#"apis: { a: { stages: { e: {} }, integrations: { b: {
+  integration_type: HTTP_PROXY, integration_uri: "http://c/?key=sesame",
+  request_parameters: { integration.request.header.A: "'Bearer sesame'" } } } } }
+"#;
+
+    fn findings(text: &str) -> Vec<ConfigError> {
+        check_definitions(Path::new("a.yaml"), text).unwrap_or_else(|errors| errors.0)
+    }
+
+    #[test]
+    fn no_missing_character_makes_a_finding_quote_a_secret() {
+        let mut masked = 0;
+        for text in [BLOCKS, FLOW] {
+            let is_syntax = |(_, letter): &(usize, char)| " \n:,{}\"'".contains(*letter);
+            for (index, _) in text.char_indices().filter(is_syntax) {
+                let damaged = format!("{}{}", &text[..index], &text[index + 1..]);
+                for finding in findings(&damaged) {
+                    let shown = without_secrets(&finding).to_string();
+                    assert!(!shown.contains("sesame"), "{damaged}\n{shown}");
+                    masked += usize::from(finding.to_string().contains("sesame"));
+                }
+            }
+        }
+        assert!(masked > 3, "only {masked} findings had a secret");
+    }
+
+    #[test]
+    fn a_url_in_the_wrong_place_loses_only_its_query() {
+        let url = "'http://c/?key=sesame'";
+        for wrong in [
+            format!("integrations: {{ b: {url} }}"),
+            format!("integrations: {{ b: {{ integration_type: {url} }} }}"),
+            format!("routes: {{ b: {{ target: {url} }} }}"),
+        ] {
+            let all = findings(&format!("apis: {{ a: {{ stages: {{ e: {{}} }}, {wrong} }} }}"));
+            let shown = without_secrets(&all[0]).to_string();
+            assert_eq!(shown, all[0].to_string().replace("?key=sesame", "…"));
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! Checks the IDs that APIs get from their resources. On AWS, such an ID need only be unique in its
+//! stack, but in a cluster it is part of URLs and permissions.
+
+use std::collections::BTreeSet;
+
+use posthorn_config::deployed::Document;
+use posthorn_config::values::is_name;
+
+use crate::{Kind, Note, Notes, Resource, unique_key};
+
+const SERVERLESS_ID: &str = "WebsocketsApi";
+
+/// Replaces each reserved ID, preferably by the API's name. Warns of an ID that others have, too.
+pub(super) fn make_deployable(resources: &mut [Resource], notes: &mut Notes) {
+    let apis = resources.iter().filter(|resource| resource.kind == Kind::Api);
+    let mut taken: BTreeSet<_> = apis.map(|api| api.key.clone()).collect();
+    for api in resources.iter_mut().filter(|resource| is_websocket_api(resource)) {
+        let text = if Document::is_reserved(&api.key) {
+            let name =
+                api.text("name").filter(|name| is_name(name) && !Document::is_reserved(name));
+            let wanted = name.map_or_else(|| format!("{}-ws", api.key), str::to_owned);
+            let reserved = std::mem::replace(&mut api.key, unique_key(&wanted, &mut taken));
+            format!("the ID `{reserved}` is reserved, so the API has the ID `{}`", api.key)
+        } else if api.key == SERVERLESS_ID {
+            "the Serverless Framework gives every API this ID, so deploying a second application \
+             would replace the first: rename the API under `apis`"
+                .to_owned()
+        } else {
+            continue;
+        };
+        notes.warnings.push(Note::new(&api.address, "", text));
+    }
+}
+
+fn is_websocket_api(resource: &Resource) -> bool {
+    let protocol = resource.text("protocol_type").unwrap_or_default();
+    resource.kind == Kind::Api && protocol.eq_ignore_ascii_case("WEBSOCKET")
+}
