@@ -93,7 +93,7 @@ impl Order {
                 review.warnings.push(format!("without the file, clients need the path /{id}/STAGE, unless this is the nodes' `default_api`"));
             }
             let after = before.clone().into_iter().chain(after).collect();
-            review.needs_force = Review::of(id, &before, &after).needs_force;
+            review.add_losses_of_file(id, &before, &after);
         }
         review
     }

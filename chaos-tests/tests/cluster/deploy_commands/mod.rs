@@ -1,6 +1,7 @@
 //! `posthorn deploy`, `rollback` and `apis`, as a team uses them whose token has only the permission `deploy`.
 
 mod lost_answers;
+mod previews;
 
 use std::os::unix::fs::PermissionsExt as _;
 
