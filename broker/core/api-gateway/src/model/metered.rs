@@ -1,0 +1,282 @@
+//! Shows a message to the library through a [`Meter`], which is charged for each look at a value.
+
+use std::borrow::Cow;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::ops::ControlFlow;
+
+use jsonschema::JsonType;
+use jsonschema::json::{self, Json, Node, NodeIdentity, SerdeJson};
+use serde_json::{Map, Number, Value, map};
+
+use crate::model::meter::Meter;
+
+/// For a format's check, a hash or a comparison.
+const STRING_BYTES_PER_STEP: usize = 4;
+const LENGTH_BYTES_PER_STEP: usize = 128;
+/// The library may remember the result of a recursive schema for each list and object.
+const MEMO_STEPS: usize = 16;
+/// A division of decimal fractions may need long arithmetic.
+const DIVISION_STEPS_PER_DIGIT: f64 = 16.0;
+
+/// Selects these types in the library.
+pub(super) struct MeteredJson;
+
+/// A part of a message.
+pub(super) struct Metered<'a, T: ?Sized = Value> {
+    pub(super) value: &'a T,
+    pub(super) meter: &'a Meter<'a>,
+}
+
+pub(super) struct Members<'a>(map::Iter<'a>, &'a Meter<'a>);
+
+pub(super) struct Elements<'a>(std::slice::Iter<'a, Value>, &'a Meter<'a>);
+
+impl Json for MeteredJson {
+    type Node<'a> = Metered<'a>;
+    type PreparedKey = String;
+    type StringBuffer = ();
+
+    const KEYS_PER_LOOKUP: usize = SerdeJson::KEYS_PER_LOOKUP;
+    const ACYCLIC: bool = true;
+
+    fn prepare_key(key: &str) -> String {
+        key.to_owned()
+    }
+
+    fn with_string_node<T>((): &mut (), _: &str, _: impl FnOnce(Metered<'_>) -> T) -> T {
+        unreachable!("its only caller is the default of `try_for_each_name_node`")
+    }
+}
+
+impl<T: ?Sized> Clone for Metered<'_, T> {
+    fn clone(&self) -> Self {
+        Metered { value: self.value, meter: self.meter }
+    }
+}
+
+impl<'a, T: ?Sized> Metered<'a, T> {
+    fn look(&self) -> &'a T {
+        self.meter.on_look();
+        self.value
+    }
+
+    fn part<U: ?Sized>(&self, value: &'a U) -> Metered<'a, U> {
+        Metered { value, meter: self.meter }
+    }
+}
+
+impl<'a> Node<'a, MeteredJson> for Metered<'a> {
+    type Object = Metered<'a, Map<String, Value>>;
+    type Array = Metered<'a, [Value]>;
+    type Number = &'a Number;
+
+    fn as_object(&self) -> Option<Self::Object> {
+        self.look().as_object().map(|members| self.part(members))
+    }
+
+    fn as_array(&self) -> Option<Self::Array> {
+        self.look().as_array().map(|items| self.part(items.as_slice()))
+    }
+
+    fn as_string(&self) -> Option<Cow<'a, str>> {
+        let text = self.look().as_str()?;
+        self.meter.charge(text.len() / STRING_BYTES_PER_STEP);
+        if self.meter.outline.has_regex_format {
+            // The library compares each name of a group with all others.
+            let names = text.matches("(?<").count() + text.matches(r"\k<").count();
+            self.meter.charge(2 * text.len() + names.saturating_mul(names));
+        }
+        Some(text.into())
+    }
+
+    fn as_number(&self) -> Option<&'a Number> {
+        let number = self.look().as_number()?;
+        if let Some(divisor) = self.meter.outline.divisor_digits {
+            let digits = digits(number) + divisor;
+            self.meter.charge((digits * DIVISION_STEPS_PER_DIGIT) as usize);
+        }
+        Some(number)
+    }
+
+    fn is_number(&self) -> bool {
+        self.look().is_number()
+    }
+
+    fn as_boolean(&self) -> Option<bool> {
+        self.look().as_bool()
+    }
+
+    fn is_null(&self) -> bool {
+        self.look().is_null()
+    }
+
+    fn json_type(&self) -> JsonType {
+        JsonType::from(self.look())
+    }
+
+    fn string_length(&self) -> Option<u64> {
+        let text = self.look().as_str()?;
+        self.meter.charge(text.len() / LENGTH_BYTES_PER_STEP);
+        Some(text.chars().count() as u64)
+    }
+
+    fn equals_value(&self, expected: &Value) -> bool {
+        charge_whole(expected, self.meter);
+        json::cmp::equal(self.look(), expected)
+    }
+
+    /// The library calls this for each error.
+    fn to_value(&self) -> Cow<'a, Value> {
+        self.meter.on_error();
+        Cow::Borrowed(self.look())
+    }
+
+    fn identity(&self) -> Option<NodeIdentity> {
+        Some(NodeIdentity::new(std::ptr::from_ref(self.look()).addr()))
+    }
+
+    fn container_identity(&self) -> Option<NodeIdentity> {
+        if !self.value.is_object() && !self.value.is_array() {
+            return None;
+        }
+        self.meter.charge(MEMO_STEPS);
+        self.identity()
+    }
+}
+
+impl<'a> json::Object<'a, MeteredJson> for Metered<'a, Map<String, Value>> {
+    type Node = Metered<'a>;
+    type MemberName = &'a str;
+    type MembersIter = Members<'a>;
+
+    fn len(&self) -> usize {
+        self.value.len()
+    }
+
+    fn get(&self, key: &String) -> Option<Metered<'a>> {
+        self.meter.charge(1 + key.len() / STRING_BYTES_PER_STEP);
+        self.look().get(key).map(|value| self.part(value))
+    }
+
+    fn members(&self) -> Members<'a> {
+        Members(self.value.iter(), self.meter)
+    }
+
+    fn try_for_each_name_node<B>(
+        &self,
+        (): &mut (),
+        mut visit: impl FnMut(Metered<'_>) -> ControlFlow<B>,
+    ) -> ControlFlow<B> {
+        self.members().try_for_each(|(name, _)| visit(self.part(&Value::from(name))))
+    }
+}
+
+impl<'a> json::Array<'a, MeteredJson> for Metered<'a, [Value]> {
+    type Node = Metered<'a>;
+    type ElementsIter = Elements<'a>;
+
+    fn len(&self) -> usize {
+        self.value.len()
+    }
+
+    fn elements(&self) -> Elements<'a> {
+        Elements(self.value.iter(), self.meter)
+    }
+
+    /// The library's own hash ignores nesting and a long integer's last digits, so it may compare
+    /// all pairs.
+    fn is_unique(&self) -> bool {
+        let mut items: Vec<_> =
+            self.value.iter().map(|item| (hash(item, self.meter), item)).collect();
+        items.sort_unstable_by_key(|(hash, _)| *hash);
+        items.chunk_by(|one, other| one.0 == other.0).all(|mut rest| {
+            while let Some((_, first)) = rest.split_off_first() {
+                if rest.iter().any(|(_, other)| self.part(*first).equals_value(other)) {
+                    return false;
+                }
+            }
+            true
+        })
+    }
+}
+
+impl<'a> Iterator for Members<'a> {
+    type Item = (&'a str, Metered<'a>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let Members(members, meter) = self;
+        let (name, value) = members.next()?;
+        meter.on_look();
+        meter.charge(1 + name.len() / STRING_BYTES_PER_STEP);
+        for pattern in &meter.outline.name_patterns {
+            pattern.charge_slowest_search(name, meter);
+        }
+        Some((name, Metered { value, meter }))
+    }
+}
+
+impl<'a> Iterator for Elements<'a> {
+    type Item = Metered<'a>;
+
+    fn next(&mut self) -> Option<Metered<'a>> {
+        let Elements(items, meter) = self;
+        let value = items.next()?;
+        meter.on_look();
+        Some(Metered { value, meter })
+    }
+}
+
+/// About how many decimal digits lie between a number's first digit and the point.
+pub(super) fn digits(number: &Number) -> f64 {
+    let magnitude = number.as_f64().unwrap_or_default().abs();
+    if magnitude == 0.0 { 0.0 } else { magnitude.log10().abs() }
+}
+
+fn charge_whole(value: &Value, meter: &Meter<'_>) {
+    meter.charge(1);
+    match value {
+        Value::Null | Value::Bool(_) | Value::Number(_) => (),
+        Value::String(text) => meter.charge(text.len() / LENGTH_BYTES_PER_STEP),
+        Value::Array(items) => items.iter().for_each(|item| charge_whole(item, meter)),
+        Value::Object(members) => {
+            for (name, member) in members {
+                meter.charge(1 + name.len() / STRING_BYTES_PER_STEP);
+                charge_whole(member, meter);
+            }
+        }
+    }
+}
+
+/// Equal values have equal hashes, whatever the order of their members and the form of their numbers.
+fn hash(value: &Value, meter: &Meter<'_>) -> u64 {
+    meter.charge(6);
+    let mut hasher = DefaultHasher::new();
+    std::mem::discriminant(value).hash(&mut hasher);
+    match value {
+        Value::Null => (),
+        Value::Bool(flag) => flag.hash(&mut hasher),
+        Value::Number(number) => {
+            let float = number.as_f64().unwrap_or_default();
+            match number.as_i128() {
+                Some(integer) => integer.hash(&mut hasher),
+                None if float == (float as i128) as f64 => (float as i128).hash(&mut hasher),
+                None => float.to_bits().hash(&mut hasher),
+            }
+        }
+        Value::String(text) => {
+            meter.charge(text.len() / STRING_BYTES_PER_STEP);
+            text.hash(&mut hasher);
+        }
+        Value::Array(items) => items.iter().for_each(|item| hash(item, meter).hash(&mut hasher)),
+        Value::Object(members) => {
+            let hashes = members.iter().map(|(name, member)| {
+                meter.charge(name.len() / STRING_BYTES_PER_STEP);
+                let mut hasher = DefaultHasher::new();
+                (name, hash(member, meter)).hash(&mut hasher);
+                hasher.finish()
+            });
+            hashes.fold(0, u64::wrapping_add).hash(&mut hasher);
+        }
+    }
+    hasher.finish()
+}

@@ -1,0 +1,241 @@
+//! Models: JSON Schemas (draft 4) that a message must match before its backend is called.
+//!
+//! Invariants:
+//!
+//! * A schema is self-contained: it cannot refer to other documents.
+//! * A validation takes at most [`STEPS_MIN`] steps, and [`STEPS_PER_BYTE`] for each byte of the
+//!   message, whatever the schema. Its memory and its stack are limited, too.
+//!
+//! Checked by `invalid_and_unsupported_schemas_are_rejected`,
+//! `expensive_messages_get_an_error` and `circular_schemas_do_not_loop_forever`.
+//!
+//! Where API Gateway's documentation leaves a choice: a message counts as JSON if
+//! [`route`](posthorn_types::json) can parse it, and its numbers must fit a double. Text that is not
+//! JSON matches no model. If the selection expression has no result, or one that names no model,
+//! `$default` applies, as with templates.
+
+mod meter;
+mod metered;
+mod outline;
+mod pattern;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::sync::Arc;
+
+use jsonschema::{Draft, PatternOptions, Validator};
+use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::json;
+use serde_json::Value;
+
+use crate::mapping::templates::TemplateTable;
+use crate::model::meter::{Exhausted, Limits, Meter};
+use crate::model::metered::{Metered, MeteredJson};
+pub use crate::model::outline::Excess;
+use crate::model::outline::Outline;
+use crate::model::pattern::Patterns;
+use crate::route::expression::RequestBody;
+
+/// API Gateway's quota.
+pub const SCHEMA_BYTES_MAX: usize = 32 * 1024;
+const PATTERN_BYTES_MAX: usize = 1 << 20;
+/// Each thread keeps a DFA of this size for each pattern of `patternProperties`.
+const NAME_DFA_BYTES_MAX: usize = 32 * 1024;
+pub const STEPS_MIN: usize = 1_000_000;
+pub const STEPS_PER_BYTE: usize = 24;
+/// The memory of all errors that the library collects to explain one message.
+const ERRORS_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The library's stack frames are much larger while it collects errors.
+const EXPLAINED_CHAIN_MAX: usize = 32;
+
+/// A compiled schema.
+#[derive(Clone)]
+pub struct Model(State);
+
+#[derive(Clone)]
+enum State {
+    Compiled(Arc<Compiled>),
+    TooComplex(Excess),
+    Invalid,
+}
+
+struct Compiled {
+    validator: Validator<MeteredJson>,
+    outline: Outline,
+    bytes: usize,
+}
+
+/// The models of a route, by the result of its model selection expression.
+#[derive(Debug, Clone)]
+pub struct RequestModels(pub TemplateTable<Model>);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ModelError {
+    #[error("the schema has {bytes} bytes as JSON, the limit is {SCHEMA_BYTES_MAX}")]
+    TooLong { bytes: usize },
+    #[error("a schema must be an object")]
+    NotAnObject,
+    #[error("invalid JSON Schema (draft 4){}: {why}", ValuePath(.at))]
+    Schema { at: Box<str>, why: Box<str> },
+}
+
+/// Why a message does not match its model, as text for people.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ValidationError(pub Box<str>);
+
+struct ValuePath<'a>(&'a str);
+
+impl Model {
+    /// A model that no message matches. Where errors are tolerated, it replaces a schema that
+    /// cannot be compiled.
+    pub const UNUSABLE: Model = Model(State::Invalid);
+
+    pub fn compile(schema: &Value) -> Result<Model, ModelError> {
+        Model::compile_within(schema, PATTERN_BYTES_MAX)
+    }
+
+    /// Gives each compiled pattern at most this much memory.
+    pub fn compile_within(schema: &Value, pattern_bytes_max: usize) -> Result<Model, ModelError> {
+        let bytes = schema.to_string().len();
+        if bytes > SCHEMA_BYTES_MAX {
+            return Err(ModelError::TooLong { bytes });
+        }
+        if !schema.is_object() {
+            return Err(ModelError::NotAnObject);
+        }
+        let limit = pattern_bytes_max.min(PATTERN_BYTES_MAX);
+        let patterns = Patterns::new(limit);
+        let outline = match Outline::of(schema, &patterns) {
+            Ok(outline) => outline,
+            // A stored deployment must still compile, for the sake of its other routes.
+            Err(excess) => return Ok(Model(State::TooComplex(excess))),
+        };
+        let name_patterns = PatternOptions::regex().size_limit(limit);
+        let validator = jsonschema::options_for::<MeteredJson>()
+            .with_draft(Draft::Draft4)
+            .with_pattern_options(name_patterns.dfa_size_limit(NAME_DFA_BYTES_MAX))
+            .with_keyword("pattern", {
+                let patterns = patterns.clone();
+                move |_, source, _| patterns.keyword(source)
+            })
+            .offline()
+            .build(schema);
+        let validator = validator.map_err(|error| ModelError::Schema {
+            at: error.instance_path().to_string().into(),
+            why: match error.to_string() {
+                why if why.ends_with(r#"is not a "regex""#) && limit < PATTERN_BYTES_MAX => {
+                    format!("{why}, has lookaround or backreferences, or compiles to more than {limit} bytes").into()
+                }
+                why if why.ends_with(r#"is not a "regex""#) => {
+                    format!("{why}: lookahead, lookbehind and backreferences are not supported")
+                        .into()
+                }
+                why => why.into(),
+            },
+        })?;
+        let bytes = outline.bytes + outline.name_pattern_bytes + patterns.bytes();
+        Ok(Model(State::Compiled(Arc::new(Compiled { validator, outline, bytes }))))
+    }
+
+    /// An upper estimate of its memory, which is the same at each node.
+    pub fn bytes(&self) -> usize {
+        match &self.0 {
+            State::Compiled(compiled) => compiled.bytes,
+            State::TooComplex(_) | State::Invalid => 0,
+        }
+    }
+
+    /// Why no message matches, although the schema may be valid.
+    pub fn excess(&self) -> Option<Excess> {
+        match self.0 {
+            State::TooComplex(excess) => Some(excess),
+            State::Compiled(_) | State::Invalid => None,
+        }
+    }
+
+    /// Validates a message.
+    pub fn validate(&self, text: &str) -> Result<(), ValidationError> {
+        let compiled = match &self.0 {
+            State::Compiled(compiled) => compiled,
+            State::TooComplex(excess) => {
+                return Err(ValidationError(format!("the model is too complex: {excess}").into()));
+            }
+            State::Invalid => return Err(ValidationError("the model is unusable".into())),
+        };
+        // Checks the nesting depth before a tree is built.
+        let message: Option<Value> = json::parse(text).ok().and_then(|value| {
+            serde_json::from_str(text).or_else(|_| serde_json::from_str(&value.normalized())).ok()
+        });
+        let message = message.ok_or_else(|| ValidationError("not JSON".into()))?;
+        compiled.validate(&message, text.len())
+    }
+}
+
+impl Compiled {
+    fn validate(&self, value: &Value, text_bytes: usize) -> Result<(), ValidationError> {
+        let Compiled { validator, outline, .. } = self;
+        let mut limits = Limits {
+            steps: STEPS_MIN + STEPS_PER_BYTE * text_bytes,
+            // An error may also copy a path or a string of the message.
+            errors: ERRORS_BYTES_MAX / (outline.error_bytes + text_bytes),
+        };
+        let decide = |meter: &Meter<'_>| validator.is_valid(Metered { value, meter });
+        let why = match Meter::run(outline, &mut limits, decide) {
+            Ok(true) => return Ok(()),
+            Ok(false) => {
+                let why = self.explain(value, limits);
+                why.unwrap_or_else(|| "value does not match the model".into())
+            }
+            Err(Exhausted) => {
+                "the validation is too expensive: simplify the message or the model".into()
+            }
+        };
+        Err(ValidationError(why))
+    }
+
+    /// Names the first rule that an invalid message violates, if that is cheap.
+    fn explain(&self, value: &Value, mut limits: Limits) -> Option<Box<str>> {
+        if self.outline.chain > EXPLAINED_CHAIN_MAX {
+            return None;
+        }
+        let explain = |meter: &Meter<'_>| {
+            let error = self.validator.validate(Metered { value, meter }).err()?;
+            let at = error.instance_path().to_string();
+            // The message itself may be long or confidential.
+            Some(format!("{}{}", error.masked(), ValuePath(&at)).into())
+        };
+        Meter::run(&self.outline, &mut limits, explain).ok()?
+    }
+}
+
+impl RequestModels {
+    /// Validates a message before it is sent to its backend.
+    pub fn validate_message(&self, message: &Message) -> Result<(), ValidationError> {
+        let RequestModels(models) = self;
+        let text = match message.kind {
+            MessageKind::Text => str::from_utf8(&message.payload).ok(),
+            MessageKind::Binary => None,
+        };
+        let text = text.ok_or_else(|| ValidationError("not text".into()))?;
+        let model = models.find(&RequestBody(text));
+        model
+            .ok_or_else(|| ValidationError("no model applies to the message".into()))?
+            .validate(text)
+    }
+}
+
+impl fmt::Debug for Model {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Model").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Display for ValuePath<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            "" => Ok(()),
+            at => write!(f, ", at {at}"),
+        }
+    }
+}

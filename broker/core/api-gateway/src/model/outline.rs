@@ -1,0 +1,285 @@
+//! Finds the costs of a schema that a [`Meter`](super::meter::Meter) cannot see, before it is compiled.
+//!
+//! A meter sees each look at the message. But the library follows `$ref`, `allOf` and the like
+//! without a look, and a few of these can multiply. A subschema that may not look is *blind*.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use jsonschema::{Draft, Registry};
+use referencing::Resolver;
+use serde_json::{Map, Value};
+
+use crate::model::metered::digits;
+use crate::model::pattern::{Pattern, Patterns};
+
+/// These apply their subschemas to the same value.
+const SAME_VALUE: [&str; 7] = ["allOf", "anyOf", "oneOf", "not", "if", "then", "else"];
+/// A subschema with one of these always looks at the value.
+const LOOKING: [&str; 3] = ["type", "enum", "pattern"];
+const DYNAMIC_REFERENCES: [&str; 2] = ["$dynamicRef", "$recursiveRef"];
+const DYNAMIC_ANCHORS: [&str; 2] = ["$dynamicAnchor", "$recursiveAnchor"];
+/// The other keywords with a subschema or a list of them, and those with subschemas by name.
+const NESTED: [&str; 8] = [
+    "items",
+    "additionalItems",
+    "additionalProperties",
+    "prefixItems",
+    "contains",
+    "propertyNames",
+    "unevaluatedItems",
+    "unevaluatedProperties",
+];
+const NAMED: [&str; 6] =
+    ["properties", "patternProperties", "dependencies", "definitions", "$defs", "dependentSchemas"];
+
+/// Limits for the paths through blind subschemas. The library needs a stack frame for each level.
+const CHAIN_MAX: usize = 1024;
+const BLIND_VISITS_MAX: usize = 1_000_000;
+const BLIND_VISITS_PER_STEP: usize = 4;
+/// Of one compiled schema, without its patterns.
+const BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The memory of a compiled subschema or keyword, and of a copy of a JSON value.
+const KEYWORD_BYTES: usize = 384;
+const VALUE_BYTES: usize = 160;
+
+#[derive(Default)]
+pub(super) struct Outline {
+    /// The price of a look, with its share of the visits of blind subschemas.
+    pub(super) look_steps: usize,
+    /// The longest path through blind subschemas.
+    pub(super) chain: usize,
+    /// An upper estimate of the compiled schema without its patterns.
+    pub(super) bytes: usize,
+    /// An upper estimate of the parts of the schema that one error copies.
+    pub(super) error_bytes: usize,
+    /// The largest [`digits`] of a `multipleOf` that is not an integer.
+    pub(super) divisor_digits: Option<f64>,
+    /// Whether a string may have to be a regular expression.
+    pub(super) has_regex_format: bool,
+    /// Those of `patternProperties`, for which the library searches by itself.
+    pub(super) name_patterns: Vec<Arc<Pattern>>,
+    pub(super) name_pattern_bytes: usize,
+}
+
+/// Why no message can be validated against a schema.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Excess {
+    #[error("it has a chain of more than {CHAIN_MAX} references or combinations")]
+    Chain,
+    #[error("its references and combinations form more than {BLIND_VISITS_MAX} paths")]
+    Paths,
+    #[error("it would need more than {} MiB of memory", BYTES_MAX >> 20)]
+    Memory,
+}
+
+/// The subschemas that can be reached from the root.
+#[derive(Default)]
+struct Graph<'a> {
+    subschemas: Vec<Subschema<'a>>,
+    /// By the address of the subschema, and its draft.
+    indexes: BTreeMap<(usize, u8), usize>,
+    unvisited: Vec<(usize, Place<'a>)>,
+}
+
+struct Subschema<'a> {
+    contents: &'a Value,
+    /// The subschemas that it applies to the same value.
+    applied: Vec<usize>,
+    is_blind: bool,
+}
+
+struct Place<'a> {
+    resolver: Resolver<'a>,
+    draft: Draft,
+    /// The library keeps the path of each keyword.
+    path_bytes: usize,
+}
+
+/// Follows each path through blind subschemas, but not around a cycle: there the library looks.
+struct Walk<'a> {
+    subschemas: &'a [Subschema<'a>],
+    is_on_path: Vec<bool>,
+    visits: usize,
+    chain: usize,
+}
+
+impl Outline {
+    /// A schema that the library will reject may have any outline.
+    pub(super) fn of(schema: &Value, patterns: &Patterns) -> Result<Outline, Excess> {
+        let mut outline = Outline::default();
+        let root = Draft::Draft4.create_resource_ref(schema);
+        let base = referencing::uri::from_str(root.id().unwrap_or("json-schema:///"));
+        let Ok(base) = base else { return Ok(outline) };
+        let registry = Registry::new().draft(Draft::Draft4).add(base.as_str(), root);
+        let Ok(registry) = registry.and_then(|registry| registry.prepare()) else {
+            return Ok(outline);
+        };
+        let mut graph = Graph::default();
+        let resolver = registry.resolver(base);
+        graph.add(schema, Place { resolver, draft: Draft::Draft4, path_bytes: 0 });
+        let mut name_patterns = BTreeMap::new();
+        while let Some((index, place)) = graph.unvisited.pop() {
+            let Some(keywords) = graph.subschemas[index].contents.as_object() else { continue };
+            graph.subschemas[index].applied = graph.add_parts(keywords, &place);
+            outline.count(keywords, place.path_bytes + place.resolver.base_uri().as_str().len())?;
+            let sources = keywords.get("patternProperties").and_then(Value::as_object);
+            for source in sources.into_iter().flat_map(Map::keys) {
+                let Some(pattern) = patterns.compile(source) else { continue };
+                outline.name_pattern_bytes += pattern.library_bytes();
+                name_patterns.insert(source, pattern);
+            }
+        }
+        outline.name_patterns = name_patterns.into_values().collect();
+        graph.link_dynamic_references();
+        let mut walk = Walk::new(&graph.subschemas);
+        let dead_ends = walk.dead_ends_max()?;
+        outline.chain = walk.chain;
+        outline.look_steps = 1 + walk.chain * (1 + dead_ends) / BLIND_VISITS_PER_STEP;
+        Ok(outline)
+    }
+
+    fn count(&mut self, keywords: &Map<String, Value>, path_bytes: usize) -> Result<(), Excess> {
+        self.bytes += (1 + keywords.len()) * (KEYWORD_BYTES + 2 * path_bytes);
+        // An error's path grows with each reference that led to it.
+        self.error_bytes = self.error_bytes.max(KEYWORD_BYTES + 256 * path_bytes);
+        for (keyword, value) in keywords {
+            let is_copied = keyword == "not" || parts(keyword, value).next().is_none();
+            if is_copied || keyword == "dependencies" {
+                let bytes = bytes_of(value);
+                self.bytes += 2 * bytes;
+                self.error_bytes = self.error_bytes.max(bytes);
+            }
+        }
+        self.has_regex_format |= keywords.get("format").is_some_and(|format| format == "regex");
+        let divisor = keywords.get("multipleOf").and_then(Value::as_number);
+        if let Some(divisor) = divisor.filter(|divisor| divisor.is_f64()) {
+            self.divisor_digits = Some(digits(divisor).max(self.divisor_digits.unwrap_or(0.0)));
+        }
+        if self.bytes > BYTES_MAX { Err(Excess::Memory) } else { Ok(()) }
+    }
+}
+
+impl<'a> Graph<'a> {
+    fn add(&mut self, contents: &'a Value, place: Place<'a>) -> usize {
+        let key = (std::ptr::from_ref(contents).addr(), place.draft as u8);
+        *self.indexes.entry(key).or_insert_with(|| {
+            let has = |keyword: &&str| contents.get(keyword).is_some();
+            // Draft 4 ignores the keywords beside a reference.
+            let is_blind = has(&"$ref") || !LOOKING.iter().any(has);
+            self.unvisited.push((self.subschemas.len(), place));
+            self.subschemas.push(Subschema { contents, applied: Vec::new(), is_blind });
+            self.subschemas.len() - 1
+        })
+    }
+
+    /// Returns the parts that apply to the same value.
+    fn add_parts(&mut self, keywords: &'a Map<String, Value>, place: &Place<'a>) -> Vec<usize> {
+        let mut applied = Vec::new();
+        for (keyword, value) in keywords {
+            let is_reference = keyword == "$ref" || DYNAMIC_REFERENCES.contains(&keyword.as_str());
+            if is_reference
+                && let Some(reference) = value.as_str()
+                && let Ok(target) = place.resolver.lookup(reference)
+            {
+                let (contents, resolver, draft) = target.into_inner();
+                let place = Place { resolver, draft, path_bytes: reference.len() };
+                applied.push(self.add(contents, place));
+            }
+            for (name_bytes, contents) in parts(keyword, value) {
+                let draft = place.draft.detect(contents);
+                let resolver = place.resolver.in_subresource(draft.create_resource_ref(contents));
+                let Ok(resolver) = resolver else { continue };
+                let path_bytes = place.path_bytes + keyword.len() + name_bytes + 2;
+                let index = self.add(contents, Place { resolver, draft, path_bytes });
+                if SAME_VALUE.contains(&keyword.as_str()) {
+                    applied.push(index);
+                }
+            }
+        }
+        applied
+    }
+
+    /// A subschema may name a later draft, where such a reference can lead to any of these anchors.
+    fn link_dynamic_references(&mut self) {
+        let has = |subschema: &Subschema<'_>, keywords: [&str; 2]| {
+            keywords.iter().any(|keyword| subschema.contents.get(keyword).is_some())
+        };
+        let anchors: Vec<_> = (0..self.subschemas.len())
+            .filter(|index| has(&self.subschemas[*index], DYNAMIC_ANCHORS))
+            .collect();
+        for subschema in &mut self.subschemas {
+            if has(subschema, DYNAMIC_REFERENCES) {
+                subschema.applied.extend(&anchors);
+            }
+        }
+    }
+}
+
+impl<'a> Walk<'a> {
+    fn new(subschemas: &'a [Subschema<'a>]) -> Walk<'a> {
+        Walk { subschemas, is_on_path: vec![false; subschemas.len()], visits: 0, chain: 0 }
+    }
+
+    /// The most paths from one subschema that end without a look.
+    fn dead_ends_max(&mut self) -> Result<usize, Excess> {
+        (0..self.subschemas.len()).try_fold(0, |most, index| Ok(self.below(index, 0)?.max(most)))
+    }
+
+    fn below(&mut self, index: usize, chain: usize) -> Result<usize, Excess> {
+        self.chain = self.chain.max(chain);
+        if chain > CHAIN_MAX {
+            return Err(Excess::Chain);
+        }
+        self.is_on_path[index] = true;
+        let mut dead_ends = 0;
+        for &next in &self.subschemas[index].applied {
+            self.visits += 1;
+            if self.visits > BLIND_VISITS_MAX {
+                return Err(Excess::Paths);
+            }
+            let Subschema { applied, is_blind, contents } = &self.subschemas[next];
+            if *is_blind && !self.is_on_path[next] {
+                let is_dead_end = applied.is_empty() && !looks_at_objects(contents);
+                dead_ends += usize::from(is_dead_end) + self.below(next, chain + 1)?;
+            }
+        }
+        self.is_on_path[index] = false;
+        Ok(dead_ends)
+    }
+}
+
+/// Branches often name only the members that they need.
+fn looks_at_objects(contents: &Value) -> bool {
+    let has_names = |keyword| match contents.get(keyword) {
+        Some(Value::Array(names)) => !names.is_empty(),
+        Some(Value::Object(names)) => !names.is_empty(),
+        _ => false,
+    };
+    contents.get("$ref").is_none() && (has_names("required") || has_names("properties"))
+}
+
+/// The subschemas of a keyword, each with the length of its name or index.
+fn parts<'a>(keyword: &str, value: &'a Value) -> Box<dyn Iterator<Item = (usize, &'a Value)> + 'a> {
+    let is_nested = SAME_VALUE.contains(&keyword) || NESTED.contains(&keyword);
+    match value {
+        Value::Object(named) if NAMED.contains(&keyword) => {
+            Box::new(named.iter().map(|(name, part)| (name.len(), part)))
+        }
+        Value::Array(list) if is_nested => Box::new(list.iter().map(|part| (4, part))),
+        _ if is_nested => Box::new(std::iter::once((0, value))),
+        _ => Box::new(std::iter::empty()),
+    }
+}
+
+fn bytes_of(value: &Value) -> usize {
+    let parts: usize = match value {
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+        Value::String(text) => text.len(),
+        Value::Array(items) => items.iter().map(bytes_of).sum(),
+        Value::Object(members) => {
+            members.iter().map(|(name, member)| VALUE_BYTES + name.len() + bytes_of(member)).sum()
+        }
+    };
+    VALUE_BYTES + parts
+}

@@ -1,0 +1,291 @@
+//! Tests of models. The test `cost` checks their costs with random schemas.
+
+use serde_json::json;
+
+use super::*;
+use crate::route::expression::{Expression, Purpose};
+
+#[test]
+fn messages_are_validated_against_their_schema() {
+    let schema = json!({
+        "$schema": "http://json-schema.org/draft-04/schema#",
+        "title": "Join",
+        "type": "object",
+        "properties": {
+            "room": { "type": "string", "pattern": "^[a-z]+$", "maxLength": 5 },
+            "seats": { "type": "integer", "minimum": 0, "exclusiveMinimum": true },
+            "tags": { "type": "array", "items": { "$ref": "#/definitions/tag" } },
+        },
+        "definitions": { "tag": { "enum": ["a", "b"] } },
+        "required": ["room"],
+        "additionalProperties": false,
+    });
+    let model = Model::compile(&schema).unwrap();
+    for text in [
+        r#"{"room":"abc"}"#,
+        r#" {"room":"abc","seats":1,"tags":["a","b"]} "#,
+        r#"{"room":"ABC","room":"abc"}"#,
+    ] {
+        assert_eq!(model.validate(text), Ok(()), "{text}");
+    }
+    for text in [
+        "",
+        "null",
+        "not JSON",
+        r#"{"room":"abc"} x"#,
+        "\u{feff}{\"room\":\"abc\"}",
+        r#"{"room":"ABC"}"#,
+        r#"{"room":"abcdef"}"#,
+        r#"{"room":"abc","seats":0}"#,
+        r#"{"room":"abc","seats":1e999999}"#,
+        r#"{"room":"abc","tags":["c"]}"#,
+        r#"{"room":"abc","more":1}"#,
+        r#"{"room":"\ud800"}"#,
+    ] {
+        assert!(model.validate(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn errors_do_not_contain_the_messages_content() {
+    let schema = json!({ "properties": { "a": { "type": "string" } }, "required": ["b"] });
+    let model = Model::compile(&schema).unwrap();
+    for (text, why) in [
+        ("secret", "not JSON"),
+        (r#"{"a":"secret"}"#, "\"b\" is a required property"),
+        (r#"{"a":{"secret":1},"b":1}"#, "value is not of type \"string\", at /a"),
+    ] {
+        assert_eq!(model.validate(text), Err(ValidationError(why.into())), "{text}");
+    }
+}
+
+#[test]
+fn deeply_nested_messages_are_rejected() {
+    let list = Model::compile(&json!({ "type": "array", "items": { "$ref": "#" } })).unwrap();
+    assert!(list.validate(&format!("{}{}", "[".repeat(64), "]".repeat(64))).is_ok());
+    assert!(list.validate(&"[".repeat(100_000)).is_err());
+    assert!(list.validate(&format!("{}{}", "[".repeat(65), "]".repeat(65))).is_err());
+}
+
+#[test]
+fn invalid_and_unsupported_schemas_are_rejected() {
+    for schema in [
+        json!({ "type": "objekt" }),
+        json!({ "required": [] }),
+        json!({ "minimum": "1" }),
+        json!({ "exclusiveMinimum": 1 }),
+        json!({ "properties": [] }),
+        json!({ "pattern": "(" }),
+        json!({ "pattern": "(?=a)b" }),
+        json!({ "pattern": "(a)\\1" }),
+        json!({ "pattern": "\\d{1000}{1000}" }),
+        json!({ "$ref": "http://127.0.0.1:1/schema.json" }),
+        json!({ "$ref": "file:///etc/passwd" }),
+        json!({ "$ref": "other.json" }),
+        json!({ "$ref": "#/definitions/nothing" }),
+    ] {
+        let compiled = Model::compile(&schema);
+        assert!(matches!(compiled, Err(ModelError::Schema { .. })), "{schema}: {compiled:?}");
+    }
+    assert_eq!(Model::compile(&json!([])).unwrap_err(), ModelError::NotAnObject);
+    let long = json!({ "description": "x".repeat(SCHEMA_BYTES_MAX) });
+    assert!(matches!(Model::compile(&long), Err(ModelError::TooLong { .. })));
+}
+
+#[test]
+fn circular_schemas_do_not_loop_forever() {
+    for schema in [
+        json!({ "$ref": "#" }),
+        json!({ "allOf": [{ "$ref": "#" }] }),
+        json!({ "not": { "$ref": "#" } }),
+        json!({
+            "definitions": {
+                "a": { "anyOf": [{ "$ref": "#/definitions/b" }] },
+                "b": { "anyOf": [{ "$ref": "#/definitions/a" }] },
+            },
+            "$ref": "#/definitions/a",
+        }),
+    ] {
+        if let Ok(model) = Model::compile(&schema) {
+            _ = model.validate("{}");
+        }
+    }
+}
+
+#[test]
+fn patterns_take_linear_time() {
+    let model = Model::compile(&json!({ "pattern": "^(a+)+$" })).unwrap();
+    assert!(model.validate(&format!("\"{}b\"", "a".repeat(100_000))).is_err());
+}
+
+#[test]
+fn the_selection_expression_chooses_the_model() {
+    let expression = Expression::parse("$request.body.kind", Purpose::Model).unwrap();
+    let requires = |name: &str| Model::compile(&json!({ "required": [name] })).unwrap();
+    let models = [("a".into(), requires("x")), ("$default".into(), requires("y"))].into();
+    let models = RequestModels(TemplateTable::new(Some(expression), models));
+    for (text, is_admitted) in [
+        (r#"{"kind":"a","x":1}"#, true),
+        (r#"{"kind":"a","y":1}"#, false),
+        (r#"{"kind":"b","y":1}"#, true),
+        (r#"{"y":1}"#, true),
+        (r#"{"x":1}"#, false),
+        ("not JSON", false),
+    ] {
+        assert_eq!(models.validate_message(&Message::text(text)).is_ok(), is_admitted, "{text}");
+    }
+    assert!(models.validate_message(&Message::binary(&br#"{"y":1}"#[..])).is_err());
+}
+
+/// Each definition applies the next one twice.
+fn doubling(levels: usize, beside: &Value, last: &Value) -> Value {
+    let mut definitions = json!({ levels.to_string(): last });
+    for level in 0..levels {
+        let next = json!({ "$ref": format!("#/definitions/{}", level + 1) });
+        definitions[level.to_string()] = beside.clone();
+        definitions[level.to_string()]["allOf"] = json!([next, next]);
+    }
+    json!({ "$ref": "#/definitions/0", "definitions": definitions })
+}
+
+/// Each level of a nested list passes through all links.
+fn chain(links: usize) -> Value {
+    let mut parts = json!({ links.to_string(): { "type": "array", "items": { "$ref": "#/d/0" } } });
+    for link in 0..links {
+        parts[link.to_string()] = json!({ "not": { "$ref": format!("#/d/{}", link + 1) } });
+    }
+    json!({ "$ref": "#/d/0", "d": parts })
+}
+
+fn nested_lists(depth: usize) -> String {
+    format!("{}{}", "[".repeat(depth), "]".repeat(depth))
+}
+
+fn why(schema: &Value, text: &str) -> String {
+    Model::compile(schema).unwrap().validate(text).unwrap_err().0.into()
+}
+
+/// A text of these two letters without a short period.
+fn irregular(length: usize) -> String {
+    let letters = (0_u32..).flat_map(|number| format!("{number:b}").into_bytes());
+    letters.take(length).map(|digit| if digit == b'0' { 'a' } else { 'b' }).collect()
+}
+
+#[test]
+fn expensive_messages_get_an_error() {
+    let numbers = json!(vec![0.5; 20_000]).to_string();
+    let text = json!(irregular(100_000)).to_string();
+    let groups: String = (0..10_000).map(|number| format!("(?<a{number}>)")).collect();
+    let slow_pattern = "a[ab]{500}c";
+    for (schema, text) in [
+        (doubling(60, &json!({ "type": "string" }), &json!({})), r#""a""#),
+        (doubling(60, &json!({ "type": "object" }), &json!({})), "{}"),
+        (
+            json!({ "items": doubling(12, &json!({}), &json!({})), "definitions": doubling(12, &json!({}), &json!({}))["definitions"] }),
+            &numbers,
+        ),
+        (json!({ "items": { "not": { "enum": (0..4000).collect::<Vec<_>>() } } }), &numbers),
+        (json!({ "items": { "allOf": vec![json!({ "multipleOf": 1e-300 }); 20] } }), &numbers),
+        (json!({ "pattern": slow_pattern }), &text),
+        (json!({ "pattern": r"\b[ab]{500}c" }), &text.replacen('a', "é", 1)),
+        (
+            json!({ "patternProperties": { slow_pattern: {} , "x": {"type": "null"} } }),
+            &format!("{{{text}:1}}"),
+        ),
+        (json!({ "format": "regex" }), &json!(groups).to_string()),
+        (chain(400), &nested_lists(60)),
+    ] {
+        let result = Model::compile(&schema).unwrap().validate(text);
+        let is_stopped = result.as_ref().is_err_and(|why| why.0.contains("too expensive"));
+        assert!(is_stopped, "{result:?} for {:.200}", schema.to_string());
+    }
+}
+
+#[test]
+fn a_schema_beyond_the_limits_compiles_and_matches_nothing() {
+    let parts: serde_json::Map<_, _> = (0..1500).map(|n| (n.to_string(), json!({}))).collect();
+    let long_paths = json!({ "properties": { "x".repeat(16_000): { "properties": parts } } });
+    for (schema, excess) in [
+        (chain(800), Excess::Chain),
+        (doubling(60, &json!({}), &json!({})), Excess::Paths),
+        (long_paths, Excess::Memory),
+    ] {
+        assert_eq!(Model::compile(&schema).unwrap().excess(), Some(excess));
+        assert!(why(&schema, "[]").starts_with("the model is too complex"));
+    }
+}
+
+#[test]
+fn an_invalid_tree_is_explained_only_while_that_is_cheap() {
+    let kinds = ["paragraph", "list", "item", "quote", "link", "text"].map(|kind| {
+        let children = json!({ "type": "array", "items": { "$ref": "#" } });
+        json!({ "type": "object", "properties": { "type": { "enum": [kind] }, "children": children } })
+    });
+    let schema = json!({ "oneOf": kinds });
+    let tree = |depth: usize, leaf: &str| {
+        let wrap = |child, _| json!({ "type": "list", "children": [child] });
+        (0..depth).fold(json!({ "type": leaf }), wrap).to_string()
+    };
+    assert_eq!(Model::compile(&schema).unwrap().validate(&tree(31, "text")), Ok(()));
+    assert!(why(&schema, &tree(1, "emoji")).contains("'oneOf' keyword"));
+    assert_eq!(why(&schema, &tree(31, "emoji")), "value does not match the model");
+}
+
+#[test]
+fn patterns_match_as_the_librarys_own_do() {
+    let patterns = [
+        "",
+        "^$",
+        "a",
+        "^a",
+        "a$",
+        r"^\S*$",
+        r"^\w{3,16}$",
+        r"\d{2,}",
+        r"\bé\b",
+        r"a\B",
+        "^(a|bc)$",
+        r"^\p{L}[\p{L} ]{0,3}$",
+        "(?i)^A",
+        "^.{2}$",
+        r"^[^\s@]+@[^\s@]+$",
+        r"\cJ",
+        "^(ab){1,2}c?$",
+    ];
+    let texts =
+        ["", "a", "A", "ab", "bc", "abc", "é", "aéa", "a é", "12", "١٢", "a@b", "a\n", "\u{feff}"];
+    for pattern in patterns {
+        let schema = json!({ "pattern": pattern });
+        let library = jsonschema::draft4::options().with_pattern_options(PatternOptions::regex());
+        let (library, model) = match (library.build(&schema), Model::compile(&schema)) {
+            (Err(_), Err(_)) => continue,
+            (library, model) => (library.unwrap(), model.unwrap()),
+        };
+        for text in texts.map(Value::from) {
+            let expected = library.validate(&text).map_err(|error| error.masked().to_string());
+            let found = model.validate(&text.to_string()).map_err(|error| error.0.into());
+            assert_eq!(found, expected, "{pattern} {text}");
+        }
+    }
+}
+
+#[test]
+fn unique_items_differ_in_their_values_and_not_in_their_form() {
+    let model = Model::compile(&json!({ "uniqueItems": true })).unwrap();
+    for text in ["[1,1.0]", "[0,-0.0]", "[1e2,100]", r#"[{"a":1,"b":2},{"b":2.0,"a":1}]"#] {
+        assert!(model.validate(text).is_err(), "{text}");
+    }
+    let long_integers = json!((0..5000).map(|less| u64::MAX - less).collect::<Vec<_>>());
+    for text in ["[[[],[]],[[[]]]]", r#"[1,"1",true,null,[],{}]"#, &long_integers.to_string()] {
+        assert_eq!(model.validate(text), Ok(()), "{text}");
+    }
+}
+
+#[test]
+fn a_subschema_may_name_a_later_draft() {
+    let later = "http://json-schema.org/draft-07/schema#";
+    let names = json!({ "$schema": later, "propertyNames": { "pattern": "^a" } });
+    let model = Model::compile(&json!({ "items": names })).unwrap();
+    assert_eq!(model.validate(r#"[{"ab":1}]"#), Ok(()));
+    assert!(model.validate(r#"[{"ba":1}]"#).is_err());
+}
