@@ -384,8 +384,10 @@ fn watch_files(
 ) -> impl Future<Output = ()> + Send + use<> {
     let metrics = parts.gateway.metrics().clone();
     let reports = Reports { metrics, deployment: parts.deployment.clone() };
-    let serving = parts.serving.clone().run();
+    let serving = parts.serving.clone();
     let definitions = Arc::new(Definitions::new(parts));
+    let files = definitions.clone();
+    let serving = serving.run(Arc::new(move || files.reselect(None)));
     watched.push(Watched::since(definitions.clone(), loaded));
     let watching = watched.into_iter().map(|one| one.keep_fresh(hangups.clone(), reports.clone()));
     let following = follow_other_nodes(definitions, operator.clone(), asking.clone());

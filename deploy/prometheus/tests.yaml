@@ -840,6 +840,8 @@ tests:
       - { series: 'posthorn_deployment_problems{job="posthorn",installation="d",instance="0",kind="export"}', values: '1x80' }
       - { series: 'posthorn_deployment_problems{job="posthorn",installation="e",instance="0",kind="hidden"}', values: '1x80' }
       - { series: 'posthorn_deployment_problems{job="posthorn",installation="e",instance="0",kind="unserved"}', values: '0x76 1x4' }
+      - { series: 'posthorn_deployment_problems{job="posthorn",installation="e",instance="0",kind="conflict"}', values: '0x76 1x4' }
+      - { series: 'posthorn_deployment_problems{job="posthorn",installation="f",instance="0",kind="conflict"}', values: '1x80' }
     promql_expr_test:
       - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -848,3 +850,4 @@ tests:
           - { labels: '{alertname="PosthornDeploymentMissing",severity="ticket",installation="b"}', value: 1 }
           - { labels: '{alertname="PosthornDeploymentSecretInvalid",severity="ticket",installation="c"}', value: 1 }
           - { labels: '{alertname="PosthornDeploymentExportFails",severity="ticket",installation="d"}', value: 1 }
+          - { labels: '{alertname="PosthornDeploymentConflict",severity="ticket",installation="f"}', value: 1 }

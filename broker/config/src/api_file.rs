@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use posthorn_api_gateway::address::DomainName;
 use schemars::JsonSchema;
@@ -85,6 +85,7 @@ impl ApiFile {
                 fence: Fence::File(folder),
                 pattern_bytes_max: usize::MAX,
                 calls: size.calls(),
+                shared: &OnceLock::new(),
                 findings: findings.at(path, &key),
             };
             Arc::new(Api::validate(id.clone(), written, &context))
@@ -120,6 +121,15 @@ impl ApiFile {
         } else {
             format!("duplicate domain name, also in {other}: put all its api_mappings in one place")
         };
+        ConfigError::rule(&self.path, name, rule)
+    }
+
+    /// The error for one of its API IDs that the deployed API `owner` has.
+    pub(super) fn conflict_with_deployed(&self, name: &str, owner: &str) -> ConfigError {
+        let rule = format!(
+            "duplicate API ID, also of the deployed API `{owner}`: rename this API. To replace the \
+             deployed one, its team must first deploy it with --behind-file"
+        );
         ConfigError::rule(&self.path, name, rule)
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use serde::de::IgnoredAny;
 
 use crate::definitions::Definitions;
+use crate::deployed_names::DeployedNames;
 use crate::error::ConfigError;
 use crate::findings::{ConfigErrors, Findings};
 use crate::grants::Grants;
@@ -75,7 +76,8 @@ fn check(
     findings: Findings,
 ) -> Result<CheckedApis, ConfigErrors> {
     let previous = Previous::default();
-    let mut selection = Selection::new(&previous, NodeSize::default(), &findings);
+    let deployed = DeployedNames::default();
+    let mut selection = Selection::new(&previous, &deployed, NodeSize::default(), &findings);
     files.into_iter().for_each(|file| selection.add(file, instead.clone()));
     let files = selection.finish(&[], &Grants::default()).files;
     shared_stages::warn(&files, None, &findings);

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
-use std::io::{self, Write as _};
+use std::io::{self, BufWriter};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::source;
@@ -39,16 +39,18 @@ struct MainFile {
 pub(super) fn keep(texts: &BTreeMap<&Path, &str>, data_dir: &Path) -> io::Result<()> {
     // One file whose name is not UTF-8 must not prevent this for the others.
     let texts = texts.iter().filter_map(|(file, text)| Some((file.to_str()?, text)));
-    replace(&data_dir.join(FILE), &serde_json::to_vec(&texts.collect::<BTreeMap<_, _>>())?)
+    replace(&data_dir.join(FILE), &texts.collect::<BTreeMap<_, _>>())
 }
 
-/// Replaces a private file atomically: a crash leaves either the old one or the new one.
-pub(super) fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
+/// Replaces a private file of JSON atomically: a crash leaves either the old one or the new one.
+pub(super) fn replace(file: &Path, content: &impl Serialize) -> io::Result<()> {
     let new = file.with_extension("new");
     let mut options = OpenOptions::new();
-    let mut written = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    written.write_all(content)?;
-    written.sync_all()?;
+    let written = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    // The export of a full store is too large to be held in memory.
+    let mut writer = BufWriter::new(written);
+    serde_json::to_writer(&mut writer, content)?;
+    writer.into_inner()?.sync_all()?;
     fs::rename(new, file)
 }
 

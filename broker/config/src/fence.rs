@@ -6,15 +6,27 @@ use std::path::{Path, PathBuf};
 use hyper::Uri;
 use posthorn_auth::policy_pattern::Pattern;
 
+use crate::aws::AwsSettings;
 use crate::error::Fault;
 use crate::grants::Grant;
+
+/// The partitions other than `aws`, by the beginning of their regions' names.
+const PARTITIONS: [(&str, &str); 7] = [
+    ("cn-", "aws-cn"),
+    ("eu-isoe-", "aws-iso-e"),
+    ("eusc-", "aws-eusc"),
+    ("us-gov-", "aws-us-gov"),
+    ("us-iso-", "aws-iso"),
+    ("us-isob-", "aws-iso-b"),
+    ("us-isof-", "aws-iso-f"),
+];
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fence<'a> {
     /// The operator's file in this folder, which has the rights of the node.
     File(&'a Path),
-    /// A deployment. `functions` begins the ARN of a function in the nodes' region and account.
-    Deployed { grant: &'a Grant, functions: &'a str },
+    /// A deployment.
+    Deployed { grant: &'a Grant, aws: &'a AwsSettings },
 }
 
 impl<'a> Fence<'a> {
@@ -51,17 +63,8 @@ impl<'a> Fence<'a> {
     }
 
     pub(super) fn check_function(self, key: &str, name: &str) -> Result<(), Fault> {
-        let Fence::Deployed { grant, functions } = self else { return Ok(()) };
-        let Some(arn) = arn_of(name, functions) else {
-            return Err(Fault::new(key, "must be the name or the whole ARN of a Lambda function"));
-        };
-        let unqualified = arn.split(':').take(7).collect::<Vec<_>>().join(":");
-        let allows = |text: &String| {
-            let start = if text == "*" || text.starts_with("arn:") { "" } else { functions };
-            let pattern = Pattern::new(&format!("{start}{text}"));
-            pattern.matches(&arn) || pattern.matches(&unqualified)
-        };
-        require(grant.functions.iter().any(allows), key, "functions", &arn)
+        let Fence::Deployed { grant, aws } = self else { return Ok(()) };
+        check_function(key, name, &grant.functions, &aws.region, &aws.account_id)
     }
 
     pub(super) fn check_service(self, key: &str, name: &str) -> Result<(), Fault> {
@@ -69,18 +72,61 @@ impl<'a> Fence<'a> {
         require(grant.aws_services.iter().any(|own| own == name), key, "aws_services", name)
     }
 
-    /// A deployment cannot take more of a node than the default.
-    pub(super) fn check_limit(self, key: &str, value: usize, default: usize) -> Result<(), Fault> {
-        if value > default {
-            self.only_in_files(key, &format!("cannot exceed the default of {default}"))?;
+    /// A deployment takes no more of a node than the default. Nodes differ, so more is no error.
+    pub(super) fn limit(self, written: usize, default: usize) -> usize {
+        match self {
+            Fence::File(_) => written,
+            Fence::Deployed { .. } => written.min(default),
         }
-        Ok(())
     }
 }
 
+/// Here and in `granted`, a name without an ARN means a function in the nodes' region and account.
+fn check_function(
+    key: &str,
+    name: &str,
+    granted: &[String],
+    region: &str,
+    account: &str,
+) -> Result<(), Fault> {
+    let in_partition =
+        |partition: &str| format!("arn:{partition}:lambda:{region}:{account}:function:");
+    let partition = PARTITIONS.iter().find(|(beginning, _)| region.starts_with(beginning));
+    let own = in_partition(partition.map_or("aws", |(_, partition)| partition));
+    let Some(arn) = arn_of(name, &own) else {
+        return Err(Fault::new(key, "must be the name or the whole ARN of a Lambda function"));
+    };
+    // Existing grants spell the nodes' own functions with `aws` in every partition.
+    if allows(granted, name, &own) || allows(granted, name, &in_partition("aws")) {
+        return Ok(());
+    }
+    let mut rule = rule_of_missing("functions", &arn);
+    if arn.split_once(":function:").is_some_and(|(_, short)| allows(granted, short, &own)) {
+        rule = format!(
+            "{rule}: the grant has this name only in the nodes' aws.region ({region}) and \
+             aws.account_id ({account}). Ask the operator to correct these, or to grant the ARN"
+        );
+    }
+    Err(Fault::new(key, rule))
+}
+
+/// `functions` begins the ARN of a function in the nodes' region and account.
+fn allows(granted: &[String], name: &str, functions: &str) -> bool {
+    let Some(arn) = arn_of(name, functions) else { return false };
+    let unqualified = arn.split(':').take(7).collect::<Vec<_>>().join(":");
+    granted.iter().any(|text| {
+        let start = if text == "*" || text.starts_with("arn:") { "" } else { functions };
+        let pattern = Pattern::new(&format!("{start}{text}"));
+        pattern.matches(&arn) || pattern.matches(&unqualified)
+    })
+}
+
 fn require(is_granted: bool, key: &str, list: &str, wanted: &str) -> Result<(), Fault> {
-    let rule = || format!("the {list} of the grant in deployed_apis do not include `{wanted}`");
-    if is_granted { Ok(()) } else { Err(Fault::new(key, rule())) }
+    if is_granted { Ok(()) } else { Err(Fault::new(key, rule_of_missing(list, wanted))) }
+}
+
+fn rule_of_missing(list: &str, wanted: &str) -> String {
+    format!("the {list} of the grant in deployed_apis do not include `{wanted}`")
 }
 
 /// `None` for a partial ARN that could be read in two ways.
@@ -98,5 +144,51 @@ fn arn_of(name: &str, functions: &str) -> Option<String> {
             Some(name.to_owned())
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ACCOUNT: &str = "123456789012";
+
+    fn arn(partition: &str, region: &str, account: &str, name: &str) -> String {
+        format!("arn:{partition}:lambda:{region}:{account}:function:{name}")
+    }
+
+    fn check(granted: &str, name: &str, region: &str) -> Result<(), String> {
+        check_function("uri", name, &[granted.to_owned()], region, ACCOUNT)
+            .map_err(|fault| format!("{fault:?}"))
+    }
+
+    #[test]
+    fn a_name_means_the_function_in_the_partition_of_the_nodes_and_no_other() {
+        for (partition, region) in
+            [("aws", "eu-west-1"), ("aws-us-gov", "us-gov-west-1"), ("aws-cn", "cn-north-1")]
+        {
+            let own = |name| arn(partition, region, ACCOUNT, name);
+            assert_eq!(check("shop-*", &own("shop-pay:live"), region), Ok(()));
+            assert_eq!(check(&own("shop-*"), "shop-pay", region), Ok(()));
+            assert_eq!(check(&arn("aws", region, ACCOUNT, "shop-*"), "shop-pay", region), Ok(()));
+            for other in [
+                own("chat"),
+                arn(partition, region, "999999999999", "shop-pay"),
+                arn(partition, "us-gov-east-1", ACCOUNT, "shop-pay"),
+                arn("aws-iso", region, ACCOUNT, "shop-pay"),
+                "999999999999:function:shop-pay".to_owned(),
+            ] {
+                assert!(check("shop-*", &other, region).is_err(), "{other} in {region}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_error_names_the_settings_if_only_the_account_or_region_differs() {
+        let foreign = |name| arn("aws", "eu-west-1", "999999999999", name);
+        let error = check("shop-*", &foreign("shop-pay"), "eu-west-1").unwrap_err();
+        assert!(error.contains("aws.region (eu-west-1) and aws.account_id (123456789012)"));
+        let error = check("shop-*", &foreign("chat"), "eu-west-1").unwrap_err();
+        assert!(!error.contains("aws.account_id"), "{error}");
     }
 }

@@ -98,6 +98,11 @@ impl Grants {
         self.all().find(|grant| Pattern::new(&grant.apis).matches(api))
     }
 
+    /// Whether an API can be deployed whose ID differs from this one at most in case.
+    pub(super) fn cover_in_any_case(&self, api: &str) -> bool {
+        self.all().any(|grant| grant.covers_in_any_case(api))
+    }
+
     pub fn all(&self) -> impl Iterator<Item = &Arc<Grant>> {
         self.0.iter()
     }
@@ -121,7 +126,11 @@ impl Grant {
 
     /// Ignores case, as the names of hubs do.
     fn includes(&self, other: &Grant) -> bool {
-        Pattern::new(&self.apis).to_lowercase().matches(&other.apis.to_ascii_lowercase())
+        self.covers_in_any_case(&other.apis)
+    }
+
+    fn covers_in_any_case(&self, api: &str) -> bool {
+        Pattern::new(&self.apis).to_lowercase().matches(&api.to_ascii_lowercase())
     }
 
     fn check(&self, report: &dyn Fn(&str, &str)) {

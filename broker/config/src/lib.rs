@@ -17,6 +17,7 @@ pub mod cell;
 mod check;
 pub mod definitions;
 pub mod deployed;
+pub mod deployed_names;
 mod domain;
 pub mod drain;
 pub mod effective;
@@ -73,6 +74,7 @@ use crate::blanks::Blank;
 use crate::cell::{CellSettings, RawCell};
 pub use crate::check::{CheckedApis, check_api_file, check_apis, check_definitions, sections_of};
 use crate::definitions::Definitions;
+use crate::deployed_names::DeployedNames;
 use crate::domain::RawDomainName;
 use crate::drain::DrainSettings;
 use crate::egress::IntegrationsSettings;
@@ -237,6 +239,7 @@ impl RawConfig {
         path: &Path,
         size: NodeSize,
         previous: &Previous,
+        deployed: &DeployedNames,
         findings: &Findings,
     ) -> (Selected, Grants) {
         let folder = path.parent().unwrap_or(Path::new(""));
@@ -247,7 +250,7 @@ impl RawConfig {
         let listed = listing::api_files(path, &self.api_files, previous, findings);
         let mut previous = previous.clone();
         previous.follow_renames(&[&listed[..], &[path.to_owned()]].concat());
-        let mut selection = Selection::new(&previous, size, findings);
+        let mut selection = Selection::new(&previous, deployed, size, findings);
         selection.add_main(ApiFile::validate(path, &own, size, findings));
         for file in listed {
             selection.add(file, Texts::default());
@@ -299,13 +302,14 @@ impl Config {
     pub fn load_again(
         &self,
         owners: Option<BTreeMap<String, String>>,
+        deployed: DeployedNames,
         check: &dyn Fn(&Config) -> Result<(), ConfigErrors>,
     ) -> Loaded {
         let mut previous = self.served.clone();
         if let Some(owners) = owners {
             previous.learn(&self.path, owners);
         }
-        Loader { size: Some(self.size), previous, ..Loader::new(&self.path) }.load(check)
+        Loader { size: Some(self.size), previous, deployed, ..Loader::new(&self.path) }.load(check)
     }
 
     /// Loads the configuration of a starting node. In place of invalid definitions, it uses those that the node last served.
@@ -354,7 +358,13 @@ impl Config {
         self.api.listen.ip().is_loopback() && self.admin.listen.ip().is_loopback()
     }
 
-    /// Whether a file defines an API, which then wins over deployments. Case does not count.
+    /// The memory that the node has for deployed stages.
+    pub fn deployments_bytes_max(&self) -> u64 {
+        let default = || size::deployments_bytes(&self.edge, &MACHINE);
+        self.node.deployments_bytes_max.unwrap_or_else(default)
+    }
+
+    /// Whether a selected file defines an API, and so hides its deployments. Case does not count.
     pub fn has_file_for(&self, api: &str) -> bool {
         let missing = self.verdicts.missing_apis.iter().map(String::as_str);
         self.apis.iter().map(|own| &*own.id).chain(missing).any(|id| id.eq_ignore_ascii_case(api))
@@ -387,6 +397,7 @@ impl Config {
         environment: &[(String, String)],
         size: Option<NodeSize>,
         previous: &Previous,
+        deployed: &DeployedNames,
         findings: &Findings,
     ) -> Option<Config> {
         let (mut written, size) = RawConfig::read(path, environment, size, findings)?;
@@ -394,7 +405,7 @@ impl Config {
         let folder = path.parent().unwrap_or(Path::new(""));
         let whole = findings.at(path, "");
         let (Selected { files: api_files, verdicts, served }, grants) =
-            written.take_apis(path, size, previous, findings);
+            written.take_apis(path, size, previous, deployed, findings);
         let secrets = Secrets { folder, environment };
         let of_principals = findings.at(path, "principals");
         let principals = principals::validate(&written.principals, &secrets, &of_principals);

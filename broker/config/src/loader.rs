@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::blanks::Blanks;
+use crate::deployed_names::DeployedNames;
 use crate::findings::{ConfigErrors, Findings};
 use crate::previous::Previous;
 use crate::size::NodeSize;
@@ -23,12 +24,14 @@ pub(super) struct Loader<'a> {
     /// That of a running node.
     pub(super) size: Option<NodeSize>,
     pub(super) previous: Previous,
+    pub(super) deployed: DeployedNames,
 }
 
 impl Loader<'_> {
     pub(super) fn new(path: &Path) -> Loader<'_> {
         let environment = std::env::vars().collect();
-        Loader { path, environment, size: None, previous: Previous::default() }
+        let deployed = DeployedNames::default();
+        Loader { path, environment, size: None, previous: Previous::default(), deployed }
     }
 
     /// Fails if any file has an error.
@@ -62,7 +65,8 @@ impl Loader<'_> {
         let (saved, _) = source::noting_files(Texts::default(), || self.saved());
         self.previous = saved.unwrap_or_default();
         let config = self.load(&|_| Ok(())).0?;
-        if self.previous.is_empty() && config.apis.is_empty() && !config.verdicts.is_undecided {
+        let has_nothing = config.apis.is_empty() && config.grants.is_empty();
+        if self.previous.is_empty() && has_nothing && !config.verdicts.is_undecided {
             return without_rejections(config);
         }
         Ok(config)
@@ -93,9 +97,9 @@ impl Loader<'_> {
     }
 
     fn read(&self) -> Result<Config, ConfigErrors> {
-        let Loader { path, environment, size, previous } = self;
+        let Loader { path, environment, size, previous, deployed } = self;
         let findings = Findings::default();
-        let config = Config::read(path, environment, *size, previous, &findings);
+        let config = Config::read(path, environment, *size, previous, deployed, &findings);
         let written = source::tree_of(path, environment);
         if let Some(Config { edge, api, .. }) = config.as_ref().filter(|config| config.has_hubs()) {
             let ineffective = node::hubs::ineffective(edge, api, &written);

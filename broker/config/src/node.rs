@@ -39,6 +39,10 @@ pub struct NodeSettings {
     /// four times this amount.
     #[serde(default = "defaults::disk_free_bytes_min")]
     pub disk_free_bytes_min: u64,
+    /// Memory for all [deployed stages](sizing.md#memory-of-deployments), by the node's estimate. The node rejects a
+    /// deployment that would exceed it, but serves every stored one. Default: 25 % of the node's memory, which is the
+    /// limit of its container or machine, or `edge.memory_bytes_max` if that is lower.
+    pub deployments_bytes_max: Option<u64>,
     /// The node's failure domain, such as an availability zone or a rack. Voters are spread over the zones, and the
     /// standby copy of a connection or a history is in another zone.
     #[schemars(extend("x-blank" = Blank::Allowed))]

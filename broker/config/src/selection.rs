@@ -5,6 +5,7 @@
 //! * No two selected files define the same API ID or domain name.
 //! * A file keeps its names, even while it is left out. A node without that knowledge follows the other nodes, and never guesses: the wrong
 //!   file could lack the API's authorizer.
+//! * Only the main file takes an API ID from a deployment that has not asked for it.
 //! * No file is rejected because another has dropped a stage that it refers to. That reference is reported, and leads nowhere.
 
 use std::cell::OnceCell;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 
 use crate::api::Api;
 use crate::api_file::{API_PREFIX, ApiFile};
+use crate::deployed_names::{Conflict, DeployedName, DeployedNames};
 use crate::error::ConfigError;
 use crate::findings::Findings;
 use crate::grants::Grants;
@@ -32,10 +34,14 @@ pub struct Verdicts {
     pub missing_apis: Vec<String>,
     /// The APIs that it serves from an earlier version of their file.
     pub outdated_apis: Vec<String>,
-    /// Whether files are rejected only because the node does not know which of them owns a name.
+    /// Whether files are rejected only because the node does not know whether they own a name.
     pub is_undecided: bool,
-    /// Whether the node must ask the others before it serves clients: a file that it has left out may own any name.
+    /// Whether the node must ask the others before it serves clients: a file that it has left out may own any name, or a
+    /// deployment may own a name in a new file.
     pub is_provisional: bool,
+    pub conflicts: BTreeSet<Conflict>,
+    /// For each API ID in the files, the deployment that owned it when they were selected.
+    deployed: BTreeMap<String, Option<DeployedName>>,
 }
 
 pub(super) struct Selected {
@@ -47,11 +53,13 @@ pub(super) struct Selected {
 
 pub(super) struct Selection<'a> {
     previous: &'a Previous,
+    deployed: &'a DeployedNames,
     size: NodeSize,
     findings: &'a Findings,
     /// The main file comes first.
     slots: Vec<Slot>,
-    is_undecided: bool,
+    /// The part that is collected while files are rejected.
+    verdicts: Verdicts,
 }
 
 #[derive(Default)]
@@ -76,9 +84,22 @@ enum Right {
     Owner,
 }
 
+impl Verdicts {
+    /// False if the files must be selected again, because a deployment has taken or given up one of their IDs.
+    pub fn agree_with(&self, deployed: &DeployedNames) -> bool {
+        self.deployed.iter().all(|(id, name)| deployed.get(id) == name.as_ref())
+    }
+}
+
 impl<'a> Selection<'a> {
-    pub(super) fn new(previous: &'a Previous, size: NodeSize, findings: &'a Findings) -> Self {
-        Selection { previous, size, findings, slots: Vec::new(), is_undecided: false }
+    pub(super) fn new(
+        previous: &'a Previous,
+        deployed: &'a DeployedNames,
+        size: NodeSize,
+        findings: &'a Findings,
+    ) -> Self {
+        let verdicts = Verdicts::default();
+        Selection { previous, deployed, size, findings, slots: Vec::new(), verdicts }
     }
 
     pub(super) fn add_main(&mut self, file: ApiFile) {
@@ -99,8 +120,9 @@ impl<'a> Selection<'a> {
 
     /// `of_main` are the main file's references outside `domain_names`.
     pub(super) fn finish(mut self, of_main: &[Reference], grants: &Grants) -> Selected {
+        self.reject_deployed_names();
         self.reject_new_mistakes(of_main, grants);
-        while self.settle_conflicts() {}
+        while self.reject_deployed_names() || self.settle_conflicts() {}
         let apis = self.apis();
         let is_complete = self.slots.iter().all(|slot| slot.served.is_some());
         // A file that is left out may have the stage, and is reported already.
@@ -114,7 +136,7 @@ impl<'a> Selection<'a> {
                 }
             }
         }
-        let served = self.served();
+        let served = self.served(grants);
         let verdicts = self.verdicts(&served);
         let files: Vec<_> = self.slots.into_iter().filter_map(|slot| slot.served).collect();
         debug_assert_eq!(
@@ -123,6 +145,53 @@ impl<'a> Selection<'a> {
         );
         files.iter().for_each(|file| self.findings.warn_of_all(&file.warnings));
         Selected { files, verdicts, served }
+    }
+
+    /// Rejects the files with an API ID that a deployment owns. Returns false if there are none.
+    fn reject_deployed_names(&mut self) -> bool {
+        let mut has_rejected = false;
+        for index in 0..self.slots.len() {
+            let slot = &self.slots[index];
+            let mut errors = Vec::new();
+            for name in self.wanted_names(slot) {
+                let Some(id) = name.strip_prefix(API_PREFIX) else { continue };
+                self.verdicts.deployed.insert(id.to_owned(), self.deployed.get(id).cloned());
+                if let Some(owner) = self.deployed_owner(slot, &name)
+                    && let Some(file) = &slot.served
+                {
+                    errors.push(file.conflict_with_deployed(&name, &owner.api));
+                    let file = self.name_of(&slot.path);
+                    self.verdicts.conflicts.insert(Conflict { api: owner.api.clone(), file });
+                    self.verdicts.is_undecided |= !owner.is_recorded;
+                }
+            }
+            if !errors.is_empty() {
+                self.reject(index, errors);
+                has_rejected = true;
+            }
+        }
+        has_rejected
+    }
+
+    /// The deployment that keeps this name from a file.
+    fn deployed_owner(&self, slot: &Slot, name: &str) -> Option<&'a DeployedName> {
+        let deployed = self.deployed.get(name.strip_prefix(API_PREFIX)?)?;
+        // The API may be moving from another file of `api_files`.
+        let was_first = self.previous.owners.get(name).is_some_and(|file| {
+            let is_of_main = *file == self.slots[0].path;
+            *file == slot.path || self.previous.files.contains_key(file) && !is_of_main
+        });
+        let may_hide = slot.is_main || was_first && !deployed.is_recorded;
+        (!may_hide).then_some(deployed)
+    }
+
+    /// Whether a file has a new API ID that may belong to a deployment which the node has yet to get.
+    fn is_unconfirmed(&self, slot: &Slot, grants: &Grants) -> bool {
+        let is_new =
+            |api: &Api| !self.previous.owners.contains_key(&format!("{API_PREFIX}{}", api.id));
+        !self.deployed.is_complete
+            && !slot.is_main
+            && slot.apis().any(|api| is_new(api) && grants.cover_in_any_case(&api.id))
     }
 
     /// Rejects each file whose change adds a reference to a stage that cannot exist.
@@ -167,7 +236,7 @@ impl<'a> Selection<'a> {
         };
         conflicts.retain(|(owner, ..)| *owner == strongest);
         let owner = strongest.map(|(_, index)| index);
-        self.is_undecided |= owner.is_none();
+        self.verdicts.is_undecided |= owner.is_none();
         let mut losers: BTreeMap<usize, Vec<ConfigError>> = BTreeMap::new();
         for (_, name, files) in conflicts {
             for loser in files.iter().copied().filter(|index| Some(*index) != owner) {
@@ -228,6 +297,13 @@ impl<'a> Selection<'a> {
 
     /// The names that a file defines, or that stay reserved for it.
     fn names(&self, slot: &Slot) -> Vec<String> {
+        let mut names = self.wanted_names(slot);
+        names.retain(|name| self.deployed_owner(slot, name).is_none());
+        names
+    }
+
+    /// Includes the names that deployments own.
+    fn wanted_names(&self, slot: &Slot) -> Vec<String> {
         if let Some(file) = &slot.served {
             return file.names().collect();
         }
@@ -235,11 +311,13 @@ impl<'a> Selection<'a> {
         owned.map(|(name, _)| name.clone()).collect()
     }
 
-    fn served(&self) -> Previous {
+    fn served(&self, grants: &Grants) -> Previous {
         let mut served = Previous::default();
         for slot in &self.slots {
-            let dormant = self.previous.files.get(&slot.path).filter(|_| slot.is_dormant);
-            let texts = slot.served.as_ref().map(|file| &file.texts).or(dormant);
+            // An unconfirmed version may yet be rejected, and then needs the one before it.
+            let is_kept = slot.is_dormant || self.is_unconfirmed(slot, grants);
+            let kept = self.previous.files.get(&slot.path).filter(|_| is_kept);
+            let texts = kept.or(slot.served.as_ref().map(|file| &file.texts));
             served.files.extend(texts.map(|texts| (slot.path.clone(), texts.clone())));
             served
                 .owners
@@ -247,6 +325,7 @@ impl<'a> Selection<'a> {
             served.left_out.extend(slot.served.is_none().then(|| slot.path.clone()));
         }
         served.knows_owners = self.previous.knows_owners || served.left_out.is_empty();
+        served.knows_owners &= !self.slots.iter().any(|slot| self.is_unconfirmed(slot, grants));
         if !served.knows_owners {
             served.owners.retain(|name, _| self.previous.owners.contains_key(name));
         }
@@ -267,8 +346,8 @@ impl<'a> Selection<'a> {
                 .map(str::to_owned)
                 .collect(),
             outdated_apis: rejected.flat_map(Slot::apis).map(|api| api.id.to_string()).collect(),
-            is_undecided: self.is_undecided,
             is_provisional: !served.knows_owners,
+            ..self.verdicts.clone()
         }
     }
 

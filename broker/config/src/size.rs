@@ -15,6 +15,9 @@ const CLIENT_BYTES: u64 = 32 * 1024;
 /// Half of the connections that a node can have to all backends.
 const CALLS_MAX: u64 = descriptors::BACKENDS_MAX / 2;
 
+/// Assumed where the memory of the machine cannot be read.
+const UNKNOWN_MEMORY_BYTES: u64 = 2 << 30;
+
 /// Read once, so that a reload finds the same defaults.
 pub(super) static MACHINE: LazyLock<Machine> = LazyLock::new(|| Machine {
     files: descriptors::hard_limit(),
@@ -59,6 +62,13 @@ impl NodeSize {
         let calls = least.concurrency_max.max((self.0 / 64).min(CALLS_MAX) as usize);
         ConcurrencyLimits { concurrency_max: calls, queue_max: calls, ..least }
     }
+}
+
+/// The default of `node.deployments_bytes_max`.
+pub(super) fn deployments_bytes(edge: &EdgeSettings, machine: &Machine) -> u64 {
+    let of_machine = Some(machine.memory_bytes).filter(|bytes| *bytes > 0);
+    let limits = of_machine.into_iter().chain(edge.memory_bytes_max.0);
+    limits.min().unwrap_or(UNKNOWN_MEMORY_BYTES) / 4
 }
 
 #[cfg(test)]

@@ -45,13 +45,31 @@ impl Definitions {
         self.parts.deployment.config()
     }
 
-    /// Applies all valid files. `owners` has the file of each name at the other nodes, if they were asked.
-    pub(super) fn reload_with(&self, owners: Option<BTreeMap<String, String>>) -> Outcome {
+    /// Selects the files again, because the node has learned more about the owners of their names. `owners` has the file of
+    /// each name at the other nodes, if they were asked.
+    pub(crate) fn reselect(&self, owners: Option<BTreeMap<String, String>>) {
+        let errors = || self.config().fallback_cause.as_deref().map(ToString::to_string);
+        let before = errors();
+        let outcome = self.reload_with(owners, &self.config().warnings);
+        let is_invalid = f64::from(u8::from(outcome.is_err()));
+        self.parts.gateway.metrics().reloads.definitions_invalid.set(is_invalid);
+        if let Some(error) = errors().filter(|errors| Some(errors) != before.as_ref()) {
+            warn!(error, "rejected files after learning who owns their names");
+        }
+    }
+
+    /// Applies all valid files. It does not repeat the warnings that are `logged`.
+    fn reload_with(
+        &self,
+        owners: Option<BTreeMap<String, String>>,
+        logged: &[ConfigError],
+    ) -> Outcome {
         let mut watched = self.files.lock();
         let before = self.config();
         let check =
             |config: &Config| check_log(&config.log).map_err(|error| error_in(config, "", &error));
-        let (config, files) = before.load_again(owners, &check);
+        let (config, files) =
+            before.load_again(owners, self.parts.serving.deployed_names(), &check);
         *watched = files;
         let mut config = config.map_err(|errors| refusal(&errors))?;
         if config.log.filter != before.log.filter {
@@ -63,15 +81,17 @@ impl Definitions {
             config.fallback_cause = Some(Arc::new(errors));
             config.cell.clone_from(&before.cell);
         }
+        let logged: BTreeSet<_> = logged.iter().map(ToString::to_string).collect();
+        let warnings = config.warnings.iter().map(ToString::to_string);
+        for warning in warnings.filter(|warning| !logged.contains(warning)) {
+            warn!("{warning}");
+        }
         self.apply(&before, &config, &cell);
         config.fallback_cause.map_or(Ok(()), |errors| Err(refusal(&errors)))
     }
 
     fn apply(&self, before: &Config, config: &Config, cell: &Result<Option<CellSetup>, FileError>) {
         let Parts { gateway, callers, edge, serving, deployment } = &self.parts;
-        for warning in &config.warnings {
-            warn!("{warning}");
-        }
         callers.replace(&config.principals, &config.api);
         serving.on_reloaded(before.with_reloaded(config));
         if let Ok(cell) = cell {
@@ -104,7 +124,7 @@ impl Reload for Definitions {
     }
 
     fn reload(&self) -> Outcome {
-        self.reload_with(None)
+        self.reload_with(None, &[])
     }
 
     fn report(&self, outcome: Option<&Outcome>, reports: &Reports) {

@@ -27,9 +27,8 @@ pub(crate) async fn follow_other_nodes(
             if applied != owners || config.verdicts.is_provisional {
                 applied.clone_from(&owners);
                 let definitions = definitions.clone();
-                // One of the files stays rejected, which the node reports already.
-                let reload = move || drop(definitions.reload_with(owners));
-                let _ = tokio::task::spawn_blocking(reload).await;
+                // The task fails only if the runtime is stopping.
+                let _ = tokio::task::spawn_blocking(move || definitions.reselect(owners)).await;
             }
         } else {
             applied = None;

@@ -13,6 +13,7 @@ mod deployments;
 mod detours;
 mod full_disks;
 mod full_links;
+mod full_store;
 mod histories;
 mod links;
 mod many_bans;

@@ -516,6 +516,17 @@ spec:
         for: 15m
         labels:
           severity: ticket
+      - alert: PosthornDeploymentConflict
+        annotations:
+          description: The nodes reject the file, and keep serving the deployment.
+          runbook: docs/runbook.md#posthorndeploymentconflict
+          summary: An API file of {{ or $labels.installation $labels.job }} has the ID
+            of a deployed API
+        expr: max by (job, installation) (posthorn_deployment_problems{kind="conflict"})
+          > 0
+        for: 2m
+        labels:
+          severity: ticket
       - alert: PosthornDeploymentSecretInvalid
         annotations:
           description: The node uses the last valid content, but cannot serve the stage

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -15,9 +15,12 @@ use posthorn_routing::auth::callers::Callers;
 use posthorn_runtime::telemetry::{Exporter, ListenerMetrics};
 use tokio::net::TcpListener;
 
-use crate::checks::remote::log_refusal;
+use crate::checks::remote::{Remote, log_refusal};
 use crate::listeners::listener::HttpListener;
 use crate::listeners::peer::Routes;
+
+/// Prometheus and compatible agents send this header with each scrape.
+const SCRAPE_HEADER: &str = "x-prometheus-scrape-timeout-seconds";
 
 /// The HTTP server for operators and Prometheus.
 pub struct Admin {
@@ -75,14 +78,23 @@ impl Admin {
     }
 }
 
-async fn show_metrics(State(admin): State<Desk>, headers: HeaderMap) -> Response {
+async fn show_metrics(
+    State(admin): State<Desk>,
+    Extension(remote): Extension<Remote>,
+    headers: HeaderMap,
+) -> Response {
     if let Err(refused) = admin.authorize(&headers).await {
         return refused.into_response();
     }
     // Totals are computed when metrics are read, not on every post.
     admin.operator.measure();
     let content_type = "text/plain; version=0.0.4; charset=utf-8";
-    ([(header::CONTENT_TYPE, content_type)], admin.exporter.render()).into_response()
+    let text = if headers.contains_key(SCRAPE_HEADER) {
+        admin.exporter.render_for(remote.ip)
+    } else {
+        admin.exporter.render()
+    };
+    ([(header::CONTENT_TYPE, content_type)], text).into_response()
 }
 
 /// A node is ready if it is part of a quorum, can register connections and is not shutting down.

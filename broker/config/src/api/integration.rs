@@ -160,6 +160,7 @@ pub(super) struct RawIntegration {
     #[schemars(extend("default" = TIMEOUT_DEFAULT.as_millis()))]
     timeout_in_millis: Option<Limit<Millis>>,
     /// Maximum number of concurrent calls from one node. The default [grows with the node](operating.md#large-nodes).
+    /// In a deployment, the node lowers a higher value, also of `queue_max`, to this default.
     #[schemars(extend("default" = CONCURRENCY_DEFAULT))]
     concurrency_max: Option<usize>,
     /// Maximum number of queued calls. Further ones are rejected. Default: `concurrency_max`.
@@ -519,20 +520,24 @@ impl RawIntegration {
 
     fn limits(&self, place: &str, context: &ParseContext<'_>) -> Result<ConcurrencyLimits, Fault> {
         let default = context.calls;
-        for (key, value) in
-            [("concurrency_max", self.concurrency_max), ("queue_max", self.queue_max)]
-        {
-            let key = format!("{place}.{key}");
-            context.fence.check_limit(&key, value.unwrap_or_default(), default.concurrency_max)?;
-        }
         if self.concurrency_max == Some(0) {
             return Err(Fault::new(format!("{place}.concurrency_max"), "must be at least 1"));
         }
-        let concurrency_max = self.concurrency_max.unwrap_or(default.concurrency_max);
+        let limit = |key: &str, written: usize| {
+            let limit = context.fence.limit(written, default.concurrency_max);
+            if limit < written {
+                let rule =
+                    format!("exceeds the default of this node, which therefore uses {limit}");
+                context.findings.warn(Fault::new(format!("{place}.{key}"), rule));
+            }
+            limit
+        };
+        let concurrency_max =
+            limit("concurrency_max", self.concurrency_max.unwrap_or(default.concurrency_max));
         let queue_timeout = self.queue_timeout_in_millis;
         Ok(ConcurrencyLimits {
             concurrency_max,
-            queue_max: self.queue_max.unwrap_or(concurrency_max),
+            queue_max: limit("queue_max", self.queue_max.unwrap_or(concurrency_max)),
             queue_timeout: queue_timeout.map_or(default.queue_timeout, |timeout| timeout.0),
         })
     }

@@ -10,6 +10,7 @@ mod limits;
 mod mapping;
 mod mock;
 mod model;
+mod shared;
 mod signing;
 mod stage_variables;
 #[cfg(test)]
@@ -18,10 +19,9 @@ pub(crate) mod topics;
 mod unreachable;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use posthorn_api_gateway::address::DEFAULT_STAGE;
-use posthorn_api_gateway::mapping::custom::CustomMapping;
 use posthorn_api_gateway::mapping::declared::RequiredParameters;
 use posthorn_api_gateway::mapping::templates::unescaped;
 use posthorn_api_gateway::model::{Model, RequestModels};
@@ -52,6 +52,8 @@ pub use crate::api::limits::ApiKeySource;
 use crate::api::limits::RawRouteSettings;
 use crate::api::model::RawModel;
 pub(super) use crate::api::model::read as read_schema;
+use crate::api::shared::Mappings;
+pub(super) use crate::api::shared::SharedParts;
 pub use crate::api::topics::TopicRules;
 use crate::api::topics::{Cells, RawHistory};
 use crate::blanks::Blank;
@@ -137,6 +139,8 @@ pub(super) struct ParseContext<'a> {
     pub(super) pattern_bytes_max: usize,
     /// The default limits of integrations and authorizers.
     pub(super) calls: ConcurrencyLimits,
+    /// Filled already if another stage of the same document is valid.
+    pub(super) shared: &'a OnceLock<SharedParts>,
     /// Collects the errors and warnings of this API.
     pub(super) findings: Scope<'a>,
 }
@@ -358,9 +362,6 @@ struct RawStage {
     access_log_settings: Option<RawAccessLog>,
 }
 
-/// Mappings of the integrations, which all stages share.
-type Mappings = BTreeMap<Arc<str>, Arc<CustomMapping>>;
-
 /// The integration of a `$connect` route without a target. No `target` can have this name.
 const NO_INTEGRATION: &str = "$connect without a target";
 
@@ -375,22 +376,19 @@ impl Api {
         let expression = &written.route_selection_expression;
         let route_selection_expression = Expression::parse(expression, Purpose::Route)
             .map_err(|error| Fault::new("route_selection_expression", error.to_string()));
-        let models = model::validate(&written.models, written.disable_schema_validation, context);
-        let mappings = written.integrations.iter().filter_map(|(id, written)| {
-            Some((id.clone(), written.mapping(&format!("integrations.{id}"), findings)?))
-        });
-        let mappings: Mappings = mappings.collect();
+        let SharedParts { models, mappings } =
+            context.shared.get_or_init(|| SharedParts::validate(written, context));
         let routes = written.routes.iter().filter_map(|(text, route)| {
             let place = format!("routes.{text}");
             let key = text.parse().map_err(|error| Fault::new(&*place, format!("{error}")));
-            let settings = route.validate(&place, text, written, &models, findings);
+            let settings = route.validate(&place, text, written, models, findings);
             Some((findings.accept::<RouteKey>(key)?, settings?))
         });
         let routes = routes.collect();
         let stages = written
             .stages
             .iter()
-            .map(|(name, stage)| (name.clone(), stage.validate(name, written, &mappings, context)));
+            .map(|(name, stage)| (name.clone(), stage.validate(name, written, mappings, context)));
         let api = Api {
             id,
             disable_execute_api_endpoint: written.disable_execute_api_endpoint,

@@ -11,7 +11,9 @@ use crate::Config;
 use crate::aws::AwsSettings;
 use crate::deployed::compile::{Compiled, compile};
 use crate::deployed::document::Document;
+use crate::deployed::footprint::Footprint;
 use crate::deployed::short_hub::Claim;
+use crate::deployed_names::Conflict;
 use crate::findings::ConfigErrors;
 use crate::grants::Grant;
 use crate::previous::Previous;
@@ -24,6 +26,9 @@ pub struct Catalog {
     pub hidden: BTreeSet<Arc<str>>,
     /// The APIs that a grant or `default_api` names, and that have neither a deployment nor a file.
     pub missing: BTreeSet<Arc<str>>,
+    conflicts: BTreeSet<Conflict>,
+    /// The API and the name of each stage whose removal has begun, even if a file hides it.
+    closing: Vec<[Arc<str>; 2]>,
 }
 
 /// A stage with its current document, as the cluster stores them.
@@ -35,6 +40,8 @@ pub struct StoredStage {
     pub text: Arc<str>,
     pub digest: Arc<str>,
     pub is_closing: bool,
+    /// Whether it had its name before the stages of all files.
+    pub is_first: bool,
 }
 
 /// One stage, and all that it was compiled from.
@@ -72,6 +79,8 @@ pub enum ProblemKind {
     Secret,
     Hidden,
     Export,
+    Conflict,
+    Closing,
 }
 
 impl Catalog {
@@ -79,14 +88,24 @@ impl Catalog {
     #[must_use]
     pub fn updated(&self, config: &Config, stages: impl Iterator<Item = StoredStage>) -> Catalog {
         let mut new = Catalog::default();
+        // A node that has yet to ask the others may not know that the file was first.
+        if !config.verdicts.is_provisional {
+            new.conflicts.clone_from(&config.verdicts.conflicts);
+        }
         for stored in stages {
+            if stored.is_closing {
+                new.closing.push([stored.api.clone(), stored.name.clone()]);
+            }
             if config.has_file_for(&stored.api) {
                 new.hidden.insert(stored.api);
                 continue;
             }
             let slot = match self.slot(&stored.api, &stored.name) {
                 Some(old) if old.is_current(&stored, config) => Slot { stored, ..old.clone() },
-                old => Slot::compile(stored, config, old),
+                old => {
+                    let sibling = new.sibling_of(&stored).or_else(|| self.sibling_of(&stored));
+                    Slot::compile(stored, config, old, sibling)
+                }
             };
             let stages = new.apis.entry(slot.stored.api.clone()).or_default();
             stages.insert(slot.stored.name.clone(), slot);
@@ -109,6 +128,16 @@ impl Catalog {
         self.apis.values().flat_map(BTreeMap::values)
     }
 
+    /// The estimated memory of each API's served stages.
+    pub fn bytes_by_api(&self) -> BTreeMap<Arc<str>, u64> {
+        let bytes_of = |id| Footprint::total(self.slots_of(id).filter_map(Slot::footprint));
+        self.apis.keys().map(|id| (id.clone(), bytes_of(id))).collect()
+    }
+
+    pub fn slots_of(&self, api: &str) -> impl Iterator<Item = &Slot> + use<'_> {
+        self.apis.get(api).into_iter().flat_map(BTreeMap::values)
+    }
+
     /// The stage whose hub has the API's ID as its name, even if the node cannot serve it.
     pub fn short_hub(&self, api: &str) -> Option<&str> {
         Claim::owner(self.apis.get(api)?.iter().map(|(name, slot)| (&**name, slot.claim)))
@@ -128,16 +157,46 @@ impl Catalog {
             let of = |api| Problem { api, stage: "".into(), kind, text: text.to_owned() };
             problems.extend(apis.iter().cloned().map(of));
         }
+        for Conflict { api, file } in self.conflicts.iter().cloned() {
+            let text = format!("the file {file} is rejected, because it has an API with this ID");
+            problems.push(Problem { api, stage: "".into(), kind: ProblemKind::Conflict, text });
+        }
+        for [api, stage] in self.closing.iter().cloned() {
+            let text =
+                "its removal has not finished: if no `posthorn apis remove` is running, repeat it";
+            problems.push(Problem {
+                api,
+                stage,
+                kind: ProblemKind::Closing,
+                text: text.to_owned(),
+            });
+        }
         problems
+    }
+
+    /// A served stage with the same document.
+    fn sibling_of(&self, stored: &StoredStage) -> Option<&Compiled> {
+        let mut alike = self.slots_of(&stored.api).filter(|own| own.stored.text == stored.text);
+        alike.find_map(|own| own.compiled.as_deref())
     }
 }
 
 impl Slot {
+    /// With the text of its document. `None` if the node does not serve it.
+    pub fn footprint(&self) -> Option<(&str, Footprint)> {
+        Some((&self.stored.text, self.compiled.as_ref()?.footprint))
+    }
+
     pub fn rule_bytes(&self) -> usize {
         self.compiled.as_deref().map_or(0, Compiled::rule_bytes)
     }
 
-    fn compile(stored: StoredStage, config: &Config, old: Option<&Slot>) -> Slot {
+    fn compile(
+        stored: StoredStage,
+        config: &Config,
+        old: Option<&Slot>,
+        sibling: Option<&Compiled>,
+    ) -> Slot {
         let document = Document::stored(&stored.api, stored.format, &stored.text);
         let name = stored.name.clone();
         let mut slot = Slot {
@@ -154,7 +213,8 @@ impl Slot {
         let Some(document) = document else { return slot };
         slot.spans_cells = document.api()["stages"][&*name]["cells"] == "all";
         slot.claim = Claim::of(document.api(), &name);
-        let attempt = |instead| source::noting_files(instead, || compile(&document, &name, config));
+        let attempt =
+            |instead| source::noting_files(instead, || compile(&document, &name, config, sibling));
         let (result, notes) = attempt(Texts::default());
         let summary = |errors: &ConfigErrors| errors.summary().trim_start_matches(": ").to_owned();
         slot.error = result.as_ref().err().map(summary);
@@ -203,8 +263,15 @@ impl Slot {
 }
 
 impl ProblemKind {
-    pub const ALL: [ProblemKind; 5] =
-        [Self::Unserved, Self::Missing, Self::Secret, Self::Hidden, Self::Export];
+    pub const ALL: [ProblemKind; 7] = [
+        Self::Unserved,
+        Self::Missing,
+        Self::Secret,
+        Self::Hidden,
+        Self::Export,
+        Self::Conflict,
+        Self::Closing,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -213,6 +280,8 @@ impl ProblemKind {
             Self::Secret => "secret",
             Self::Hidden => "hidden",
             Self::Export => "export",
+            Self::Conflict => "conflict",
+            Self::Closing => "closing",
         }
     }
 }

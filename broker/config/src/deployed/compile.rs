@@ -1,15 +1,16 @@
 //! Turns a document into the settings of one stage, within the API's grant.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use posthorn_types::message::topic::Audience;
 use serde_json::Value;
 
 use crate::Config;
-use crate::api::{Api, ConcurrencyLimits, ParseContext};
+use crate::api::{Api, ConcurrencyLimits, ParseContext, SharedParts};
 use crate::api_file::RawApiFile;
 use crate::deployed::document::Document;
+use crate::deployed::footprint::Footprint;
 use crate::error::{ConfigError, Fault};
 use crate::fence::Fence;
 use crate::findings::{ConfigErrors, Findings};
@@ -24,9 +25,12 @@ const RULE_BYTES: usize = 48;
 pub struct Compiled {
     /// The API with only this stage.
     pub api: Arc<Api>,
-    /// The same as it was written, without credentials.
-    pub masked: Value,
+    /// The API as it was written, without credentials, models and stages.
+    pub masked: Arc<Value>,
+    /// Those about shared parts are only at the stage that has compiled them.
     pub warnings: Vec<ConfigError>,
+    pub footprint: Footprint,
+    shared: Arc<OnceLock<SharedParts>>,
 }
 
 impl Compiled {
@@ -44,11 +48,13 @@ impl Compiled {
     }
 }
 
-/// Blocks, because it reads secrets.
+/// Blocks, because it reads secrets. The result shares the models and templates of `sibling`, which
+/// must be a stage of the same document.
 pub fn compile(
     document: &Document,
     stage: &str,
     config: &Config,
+    sibling: Option<&Compiled>,
 ) -> Result<Compiled, ConfigErrors> {
     let document = document.for_stage(stage);
     let findings = Findings::default();
@@ -60,24 +66,36 @@ pub fn compile(
     }
     let grant = config.grants.of(document.api_id());
     let grant = of_api.accept(grant.ok_or_else(|| Fault::new("", "has no grant in deployed_apis")));
+    let shared = sibling.map(|own| own.shared.clone()).unwrap_or_default();
     let api = grant.and_then(|grant| {
-        let functions =
-            format!("arn:aws:lambda:{}:{}:function:", config.aws.region, config.aws.account_id);
-        let fence = Fence::Deployed { grant, functions: &functions };
-        let api = validate(&document, fence, config.size.calls(), &findings)?;
+        let fence = Fence::Deployed { grant, aws: &config.aws };
+        let api = validate_sharing(&document, fence, config.size.calls(), &shared, &findings)?;
         for warning in api.warnings_of_hub_keys(&config.principals) {
             findings.at(Path::new(""), "").warn(warning);
         }
         of_api.accept(with_grant(api, grant))
     });
     let (api, warnings) = findings.finish(api)?;
-    Ok(Compiled { api: Arc::new(api), masked: document.masked(), warnings })
+    let masked = sibling.map_or_else(|| Arc::new(masked(&document)), |own| own.masked.clone());
+    let models = shared.get().into_iter().flat_map(|parts| parts.models.values());
+    let footprint = Footprint::of(&document, stage, models);
+    Ok(Compiled { api: Arc::new(api), masked, warnings, footprint, shared })
 }
 
 pub(super) fn validate(
     document: &Document,
     fence: Fence<'_>,
     calls: ConcurrencyLimits,
+    findings: &Findings,
+) -> Option<Api> {
+    validate_sharing(document, fence, calls, &OnceLock::new(), findings)
+}
+
+fn validate_sharing(
+    document: &Document,
+    fence: Fence<'_>,
+    calls: ConcurrencyLimits,
+    shared: &OnceLock<SharedParts>,
     findings: &Findings,
 ) -> Option<Api> {
     let report = |fault| findings.at(Path::new(""), "").error(fault);
@@ -88,9 +106,18 @@ pub(super) fn validate(
         fence,
         pattern_bytes_max: PATTERNS_BYTES_MAX / document.patterns().max(1),
         calls,
+        shared,
         findings: findings.at(Path::new(""), &key),
     };
     Some(Api::validate(id.clone(), written, &context))
+}
+
+fn masked(document: &Document) -> Value {
+    let mut api = document.masked();
+    if let Some(sections) = api.as_object_mut() {
+        sections.retain(|name, _| name != "models" && name != "stages");
+    }
+    api
 }
 
 /// A document may repeat these settings of its grant, so that a file can be deployed as it is.

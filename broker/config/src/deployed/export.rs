@@ -82,6 +82,6 @@ impl Export {
 impl<D: Serialize> Export<D> {
     /// Replaces a file atomically. Only its owner can read it.
     pub fn save(&self, file: &Path) -> io::Result<()> {
-        fallback::replace(file, &serde_json::to_vec(self)?)
+        fallback::replace(file, self)
     }
 }

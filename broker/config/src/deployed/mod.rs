@@ -4,6 +4,7 @@ mod catalog;
 mod compile;
 mod document;
 mod export;
+mod footprint;
 mod review;
 mod short_hub;
 
@@ -11,4 +12,5 @@ pub use crate::deployed::catalog::{Catalog, Problem, ProblemKind, Slot, StoredSt
 pub use crate::deployed::compile::{Compiled, compile};
 pub use crate::deployed::document::{Document, lines_of, locate};
 pub use crate::deployed::export::{Export, ExportedStage};
+pub use crate::deployed::footprint::Footprint;
 pub use crate::deployed::review::{Difference, Review};

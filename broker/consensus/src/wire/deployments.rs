@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use posthorn_cluster::deployments::{
-    Action, Authorship, Change, Deploy, DeployedApi, Deployment, Deployments, Quota, Receipt,
-    RequestId, Source, Stage, StoredDocument,
+    Action, Authorship, Change, Deploy, DeployedApi, Deployment, Deployments, Precedence, Quota,
+    Receipt, RequestId, Source, Stage, StoredDocument,
 };
 use posthorn_proto::cluster::v1 as proto;
 use posthorn_proto::cluster::v1::deployment_change::Action as Kind;
@@ -25,6 +25,7 @@ impl Wire for Change {
             api: self.api.to_string(),
             expected_revision: self.expected,
             action: Some(action),
+            precedence: self.precedence.as_ref().map(Wire::to_message),
         }
     }
 
@@ -35,7 +36,24 @@ impl Wire for Change {
             Kind::CloseStage(stage) => Action::Close(stage.into()),
             Kind::RemoveStage(stage) => Action::Remove(stage.into()),
         };
-        Ok(Change { api: message.api.into(), expected: message.expected_revision, action })
+        let precedence = optional(message.precedence)?;
+        let expected = message.expected_revision;
+        Ok(Change { api: message.api.into(), expected, action, precedence })
+    }
+}
+
+impl Wire for Precedence {
+    type Message = proto::Precedence;
+    const NAME: &'static str = "Precedence";
+
+    fn to_message(&self) -> Self::Message {
+        let first_stages = self.first_stages.iter().map(ToString::to_string).collect();
+        proto::Precedence { is_behind_file: self.is_behind_file, first_stages }
+    }
+
+    fn from_message(message: Self::Message) -> Result<Precedence, WireError> {
+        let first_stages = message.first_stages.into_iter().map(Arc::from).collect();
+        Ok(Precedence { is_behind_file: message.is_behind_file, first_stages })
     }
 }
 
@@ -151,12 +169,14 @@ impl Wire for DeployedApi {
             stages: stages.collect(),
             receipts: receipts.collect(),
             receipts_after: self.receipts_after,
+            precedence: self.precedence.as_ref().map(Wire::to_message),
         }
     }
 
     fn from_message(message: Self::Message) -> Result<DeployedApi, WireError> {
         let proto::StoredApi { revision, last_number, receipts_after, .. } = message;
         let mut api = DeployedApi { revision, last_number, receipts_after, ..Default::default() };
+        api.precedence = optional(message.precedence)?;
         for (number, stored) in message.deployments {
             let document = required::<Self, _>("document", stored.document)?;
             let authorship = required::<Self, _>("authorship", stored.authorship)?;

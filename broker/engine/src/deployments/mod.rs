@@ -4,6 +4,7 @@ mod order;
 mod participant;
 mod revision;
 mod serving;
+mod trial;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,8 +14,11 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use posthorn_cluster::deployments::removal::{self, Removal};
 use posthorn_cluster::deployments::rollout::{Rollout, Step};
-use posthorn_cluster::deployments::{Change, Deployments, Rejection, Source, StoredDocument};
+use posthorn_cluster::deployments::{
+    Change, Deployments, Precedence, Rejection, Source, StoredDocument,
+};
 use posthorn_cluster::directory::{Command, Directory, VERSION_6};
+use posthorn_config::Config;
 use posthorn_config::definitions::digest_of;
 use posthorn_config::deployed::{Document, Review, lines_of};
 use posthorn_consensus::{Consensus, Wire as _};
@@ -56,8 +60,13 @@ impl Deployer {
         fabric: Fabric,
         serving: Arc<Serving>,
     ) -> Deployer {
-        let compiler = Compiler::default();
-        let participant = Participant { gateway, consensus: consensus.clone(), serving, compiler };
+        let participant = Participant {
+            gateway,
+            consensus: consensus.clone(),
+            serving,
+            compiler: Compiler::default(),
+            memory: Arc::default(),
+        };
         Deployer { participant, consensus, fabric }
     }
 
@@ -184,8 +193,10 @@ impl Call<'_> {
     async fn deploy(&mut self, order: &Order) -> Result<Deployed, DeployError> {
         let (all, expected) = self.begin(&order.api, order.expected).await?;
         let mut rollout = Rollout::new(order.api.clone(), expected, order.deploy.clone());
+        rollout.set_precedence(Some(precedence_of(order, &self.deployer.serving().config())));
         let request = RolloutRequest {
             api: order.api.to_string(),
+            is_dry_run: order.is_dry_run,
             stages: order.deploy.stages.iter().map(ToString::to_string).collect(),
             ..RolloutRequest::default()
         };
@@ -245,7 +256,7 @@ impl Call<'_> {
                         api: stage.api.to_string(),
                         stages,
                         revision,
-                        trial: None,
+                        ..RolloutRequest::default()
                     };
                     let on_answer = |run, answer: RolloutAnswer| {
                         closed += answer.closed;
@@ -317,6 +328,10 @@ impl Call<'_> {
                 return Err(DeployError::Invalid(
                     answer.errors.into_iter().map(|line| line + &place).collect(),
                 ));
+            }
+            // Otherwise only some replicas would have it, and the nodes would disagree.
+            if !answer.stores_precedence {
+                rollout.set_precedence(None);
             }
             warnings = answer.warnings;
             rollout.on_confirmed(run);
@@ -393,4 +408,15 @@ impl Call<'_> {
         }
         Ok(())
     }
+}
+
+/// A stage that replaces one of its own file keeps the place of that.
+fn precedence_of(order: &Order, config: &Config) -> Precedence {
+    let is_first = |name: &&Arc<str>| {
+        let mut rivals = config.apis.iter().filter(|api| api.stages.contains_key(*name));
+        let is_alone = rivals.clone().next().is_none() && config.verdicts.missing_apis.is_empty();
+        is_alone || rivals.any(|api| api.id == order.api)
+    };
+    let first_stages = order.deploy.stages.iter().filter(is_first).cloned().collect();
+    Precedence { is_behind_file: order.is_behind_file, first_stages }
 }

@@ -4,22 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use posthorn_base::count_limit::CountLimit;
-use posthorn_config::Config;
-use posthorn_config::deployed::{Catalog, Document, Slot, compile, lines_of};
+use posthorn_cluster::deployments::memory::MemoryBudget;
 use posthorn_consensus::Consensus;
-use posthorn_proto::cluster::v1::{RolloutAnswer, RolloutRequest, StoredDocument};
+use posthorn_proto::cluster::v1::{RolloutAnswer, RolloutRequest};
 use posthorn_types::connection::CloseFrame;
 use posthorn_types::message::topic::{Audience, Topic};
 use tokio::sync::Mutex;
 
 use crate::delivery::later;
 use crate::deployments::serving::Serving;
+use crate::deployments::trial::Trial;
 use crate::gateway::Gateway;
 
 /// The limit for the jobs that wait for the compiler.
 const QUEUED_MAX: u64 = 32;
-/// Nodes send each other the history rules of all stages in one message, of at most twice this size.
-const RULE_BYTES_MAX: usize = 512 * 1024;
 /// After this time, a node that is behind says so, and is asked again.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -28,6 +26,7 @@ pub(super) struct Participant {
     pub(super) consensus: Consensus,
     pub(super) serving: Arc<Serving>,
     pub(super) compiler: Compiler,
+    pub(super) memory: Arc<parking_lot::Mutex<MemoryBudget>>,
 }
 
 /// Runs the expensive work on callers' documents, one job at a time and outside the workers.
@@ -42,12 +41,14 @@ impl Participant {
         let Some(document) = request.trial.take() else {
             return self.await_served(&request).await;
         };
-        let config = self.serving.config();
-        let served = self.gateway.stages().deployed.clone();
-        self.compiler
-            .run(move || try_out(&request, &document, &config, &served))
-            .await
-            .unwrap_or_default()
+        let trial = Trial {
+            request,
+            document,
+            config: self.serving.config(),
+            gateway: self.gateway.clone(),
+            memory: self.memory.clone(),
+        };
+        self.compiler.run(move || trial.answer()).await.unwrap_or_default()
     }
 
     async fn await_served(&self, request: &RolloutRequest) -> RolloutAnswer {
@@ -56,6 +57,7 @@ impl Participant {
             return RolloutAnswer::default();
         }
         let api = &*request.api;
+        self.memory.lock().on_served(api);
         let stages = self.gateway.stages();
         let is_hidden = self.serving.config().has_file_for(api);
         let mut answer = RolloutAnswer { is_done: true, is_hidden, ..RolloutAnswer::default() };
@@ -93,37 +95,4 @@ impl Compiler {
         let (result, _) = tokio::task::spawn_blocking(move || (job(), turn)).await.ok()?;
         Some(result)
     }
-}
-
-fn try_out(
-    request: &RolloutRequest,
-    stored: &StoredDocument,
-    config: &Config,
-    served: &Catalog,
-) -> RolloutAnswer {
-    let is_hidden = config.has_file_for(&request.api);
-    let mut answer = RolloutAnswer { is_done: true, is_hidden, ..RolloutAnswer::default() };
-    let Some(document) = Document::stored(&request.api, stored.format, &stored.text) else {
-        answer.errors.push("document: has the format of a later release".to_owned());
-        return answer;
-    };
-    let before: usize = served.slots().map(Slot::rule_bytes).sum();
-    let mut rule_bytes = before;
-    for stage in &request.stages {
-        match compile(&document, stage, config) {
-            Ok(compiled) => {
-                rule_bytes += compiled.rule_bytes();
-                rule_bytes = rule_bytes
-                    .saturating_sub(served.slot(&request.api, stage).map_or(0, Slot::rule_bytes));
-                answer.warnings.extend(lines_of(&compiled.warnings));
-            }
-            Err(errors) => return RolloutAnswer { errors: lines_of(&errors.0), ..answer },
-        }
-    }
-    if rule_bytes > RULE_BYTES_MAX.max(before) {
-        let rule =
-            "the cluster has no room for so many entries of `history`: join some with wildcards";
-        answer.errors.push(format!("apis.{}.stages: {rule}", request.api));
-    }
-    answer
 }

@@ -11,10 +11,13 @@ use posthorn_cluster::deployments::Deployments;
 use posthorn_config::Config;
 use posthorn_config::definitions::digest_of;
 use posthorn_config::deployed::{Export, ExportedStage, Problem, ProblemKind, StoredStage};
+use posthorn_config::deployed_names::{DeployedName, DeployedNames};
 use posthorn_consensus::Consensus;
 use posthorn_proto::v1::DeploymentProblem;
 use posthorn_routing::stages::{ReloadState, Stages};
-use posthorn_runtime::telemetry::{show_deployed_stages, show_deployment_problems};
+use posthorn_runtime::telemetry::{
+    show_deployed_stages, show_deployment_memory, show_deployment_problems,
+};
 use serde_json::json;
 use serde_json::value::RawValue;
 use tokio::task::spawn_blocking;
@@ -38,6 +41,9 @@ pub struct Serving {
     problems: Mutex<Problems>,
 }
 
+/// Reloads the files, and blocks until the node serves them.
+pub type Reselect = Arc<dyn Fn() + Send + Sync>;
+
 struct Builder {
     reload_state: ReloadState,
     /// The revision of the last build.
@@ -58,6 +64,7 @@ impl Serving {
         reload_state: ReloadState,
     ) -> Arc<Serving> {
         let builder = Mutex::new(Builder { reload_state, revision: None });
+        show_deployment_memory(0, config.deployments_bytes_max());
         let config = Mutex::new(config);
         Arc::new(Serving { gateway, consensus, config, builder, problems: Mutex::default() })
     }
@@ -73,9 +80,16 @@ impl Serving {
         self.build(&mut builder, None);
     }
 
-    /// Never returns.
-    pub async fn run(self: Arc<Serving>) {
-        tokio::join!(self.follow_deployments(), self.keep_export());
+    /// The API IDs that files must leave to deployments.
+    pub fn deployed_names(&self) -> DeployedNames {
+        // In the other order, the deployments could be from before the node has joined.
+        let has_joined = self.consensus.lease().run().is_some();
+        DeployedNames::new(names_in(&self.deployments()), has_joined)
+    }
+
+    /// Never returns. Calls `reselect` when a deployment takes or gives up the ID of a file's API.
+    pub async fn run(self: Arc<Serving>, reselect: Reselect) {
+        tokio::join!(self.follow_deployments(reselect), self.keep_export());
     }
 
     /// The digest of the deployed stages, and their problems.
@@ -94,20 +108,24 @@ impl Serving {
         (digest, problems.reported.iter().take(STATUS_PROBLEMS_MAX).map(describe).collect())
     }
 
-    async fn follow_deployments(self: &Arc<Serving>) {
+    async fn follow_deployments(self: &Arc<Serving>, reselect: Reselect) {
         let mut revisions = self.consensus.replica().watch_deployments();
         loop {
             let revision = *revisions.borrow_and_update();
             if revision > 0 || !self.config().grants.is_empty() {
                 let this = self.clone();
+                let reselect = reselect.clone();
                 // The task fails only if the runtime is stopping.
-                let _ = spawn_blocking(move || this.refresh(revision)).await;
+                let _ = spawn_blocking(move || this.refresh(revision, &reselect)).await;
             }
             let _ = timeout(CHECK_INTERVAL, revisions.changed()).await;
         }
     }
 
-    fn refresh(&self, revision: u64) {
+    fn refresh(&self, revision: u64, reselect: &Reselect) {
+        if !self.config().verdicts.agree_with(&self.deployed_names()) {
+            reselect();
+        }
         let mut builder = self.builder.lock();
         let stages = self.gateway.stages();
         if builder.revision < Some(revision) || stages.deployed.have_secrets_changed() {
@@ -126,11 +144,17 @@ impl Serving {
             let deployed = catalog.apis.get(id).into_iter().flatten().map(|(name, _)| name);
             of_file.flat_map(|api| api.stages.keys()).chain(deployed).cloned().collect()
         });
+        let bytes = catalog.bytes_by_api().values().sum();
+        show_deployment_memory(bytes, config.deployments_bytes_max());
         let metrics = self.gateway.metrics();
         let stages =
             Stages::with_deployed(&config, catalog, previous, &builder.reload_state, metrics);
         self.gateway.set_stages(stages);
         self.report();
+        // A file may still hide a deployment that owns its ID. The next refresh corrects that.
+        if !config.verdicts.agree_with(&DeployedNames::new(names_in(&all), true)) {
+            return;
+        }
         self.consensus.replica().on_served(all.revision);
         if builder.revision.replace(all.revision).unwrap_or_default() != all.revision {
             info!(revision = all.revision, apis = all.apis.len(), "serving these deployments");
@@ -146,7 +170,9 @@ impl Serving {
         let mut problems = self.problems.lock();
         let mut current = stages.deployed.problems();
         current.extend(problems.of_export.clone());
-        for problem in current.iter().filter(|own| !problems.reported.contains(own)) {
+        // Every removal has a closing stage for a moment, and its caller learns if it fails.
+        let failures = current.iter().filter(|own| own.kind != ProblemKind::Closing);
+        for problem in failures.filter(|own| !problems.reported.contains(own)) {
             let Problem { api, stage, kind, text } = problem.clone();
             warn!(%api, %stage, kind = kind.name(), cause = text, "a deployed API has a problem");
             let error = format!("{}: {text}", kind.name()).into();
@@ -203,7 +229,16 @@ fn stages_in(all: &Deployments) -> impl Iterator<Item = StoredStage> {
             text: deployment.document.text.clone(),
             digest: deployment.document.digest.clone(),
             is_closing: stage.closing_since.is_some(),
+            is_first: api.precedence.as_ref().is_some_and(|own| own.first_stages.contains(name)),
         })
+    })
+}
+
+fn names_in(all: &Deployments) -> impl Iterator<Item = DeployedName> {
+    all.apis.iter().filter_map(|(id, api)| {
+        let is_behind_file = api.precedence.as_ref().is_some_and(|own| own.is_behind_file);
+        let is_recorded = api.precedence.is_some();
+        (!is_behind_file).then(|| DeployedName { api: id.clone(), is_recorded })
     })
 }
 

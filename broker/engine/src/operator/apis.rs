@@ -124,7 +124,7 @@ fn stages_of<'a>(config: &'a Config, deployed: &'a Catalog) -> Vec<(Stage<'a>, &
     }
     for Slot { stored, compiled, .. } in deployed.slots() {
         if let Some(own) = compiled {
-            add(&own.api, &own.masked, deployed.short_hub(&stored.api), &stored.digest);
+            add(&own.api, &*own.masked, deployed.short_hub(&stored.api), &stored.digest);
         }
     }
     stages

@@ -69,18 +69,19 @@ fn difference(
 
 #[cfg(test)]
 mod tests {
-    use posthorn_runtime::telemetry::StageMetrics;
+    use posthorn_runtime::telemetry::{SeriesOwner, StageMetrics};
 
     use super::*;
 
     #[test]
     fn counts_have_the_recent_requests_before_and_after_a_reload() {
         let recent = RecentRoutes::new();
-        let route = StageMetrics::new("recent", "s").route("say");
+        let owner = || SeriesOwner::of(["recent", "s", "say"], true);
+        let route = StageMetrics::new("recent", "s").route("say", owner());
         route.messages_received.increment(100);
         (0..READINGS_MAX).for_each(|_| recent.take_reading());
         route.messages_received.increment(15);
-        let reloaded = StageMetrics::new("recent", "s").route("say");
+        let reloaded = StageMetrics::new("recent", "s").route("say", owner());
         drop(route);
         reloaded.messages_received.increment(5);
         reloaded.execution_errors.increment(2);

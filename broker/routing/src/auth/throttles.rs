@@ -95,10 +95,18 @@ impl Throttles {
         UserLimiter { throttle, shards: shards.clone() }
     }
 
-    /// Removes buckets that no limiter uses.
-    pub fn forget_unused(&self) {
-        self.buckets.lock().retain(|_, bucket| Arc::strong_count(bucket) > 1);
-        self.users.lock().retain(|_, shards| Arc::strong_count(shards) > 1);
+    /// Removes the buckets that no limiter uses, and those of removed stages, whose limiters may
+    /// still exist. `has_stage` gets an API and a stage.
+    pub fn forget_unused(&self, has_stage: impl Fn(&str, &str) -> bool) {
+        let is_current = |key: &BucketKey| match key {
+            BucketKey::Account => true,
+            BucketKey::Route { api, stage, .. } | BucketKey::Groups { api, stage } => {
+                has_stage(api, stage)
+            }
+        };
+        self.buckets.lock().retain(|key, bucket| Arc::strong_count(bucket) > 1 && is_current(key));
+        let mut users = self.users.lock();
+        users.retain(|[api, stage], shards| Arc::strong_count(shards) > 1 && has_stage(api, stage));
     }
 }
 
@@ -156,9 +164,32 @@ mod tests {
         let other = throttles.limiter(route("y"), Throttle::new(Rate::per_second(1), 2));
         assert!(other.take(now, ANYONE).is_ok());
         drop((two, again));
-        throttles.forget_unused();
+        throttles.forget_unused(|_, _| true);
         let again = throttles.limiter(route("x"), Throttle::new(Rate::per_second(1), 2));
         assert!(again.take(now, ANYONE).is_ok());
+    }
+
+    #[test]
+    fn a_stage_that_is_created_again_has_full_buckets_while_its_old_limiters_exist() {
+        let throttles = Throttles::default();
+        let now = Instant::now();
+        let once = Throttle::new(Rate::per_second(1), 1);
+        let limiters = || {
+            let groups = BucketKey::Groups { api: "a".into(), stage: "s".into() };
+            (
+                throttles.limiter(groups, once),
+                throttles.user_limiter(&"a".into(), &"s".into(), once),
+            )
+        };
+        let take = |(groups, users): &(Limiter, UserLimiter)| {
+            [groups.take(now, ANYONE).is_ok(), users.take(now, SenderId(1)).is_ok()]
+        };
+        let old = limiters();
+        assert_eq!(take(&old), [true; 2]);
+        throttles.forget_unused(|_, _| true);
+        assert_eq!(take(&limiters()), [false; 2]);
+        throttles.forget_unused(|_, _| false);
+        assert_eq!(take(&limiters()), [true; 2]);
     }
 
     #[test]

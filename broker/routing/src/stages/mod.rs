@@ -7,7 +7,7 @@ mod unserved;
 pub mod wrong_address;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 
 use parking_lot::Mutex;
 use posthorn_api_gateway::address::{Addresses, ApiAddresses, Target};
@@ -32,7 +32,7 @@ use posthorn_integration::egress::EgressPolicy;
 use posthorn_integration::key_sets::KeySets;
 use posthorn_integration::{Clients, Integration};
 use posthorn_runtime::telemetry::{
-    Destination, Metrics, RouteMetrics, SeriesOwner, StageMetrics, ThrottleMetrics,
+    Destination, LazyRouteMetrics, Metrics, SeriesOwner, StageMetrics, ThrottleMetrics,
     api_history_bytes,
 };
 use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
@@ -129,7 +129,7 @@ pub struct Stage {
 #[derive(Clone)]
 pub struct Route {
     pub integration: Arc<Integration>,
-    pub metrics: Arc<RouteMetrics>,
+    pub metrics: Arc<LazyRouteMetrics>,
     /// Whether the integration's response is sent to the client.
     pub is_two_way: bool,
     /// Messages must match their model before the integration is called.
@@ -223,15 +223,16 @@ impl Stages {
         };
         let of_files = config.apis.iter().map(|api| (api, config.definitions.api(&api.id)));
         let compiled = deployed.slots().filter_map(|slot| slot.compiled.as_deref());
-        let mut by_api = BTreeMap::<_, BTreeMap<_, _>>::new();
+        let mut by_api = BTreeMap::<Arc<str>, BTreeMap<Arc<str>, _>>::new();
         let mut history_shares = BTreeMap::new();
-        for (api, written) in of_files.chain(compiled.map(|own| (&own.api, &own.masked))) {
+        for (api, written) in of_files.chain(compiled.map(|own| (&own.api, &*own.masked))) {
             by_api.entry(api.id.clone()).or_default().extend(maker.stages_of(api, written));
             history_shares.extend(api.history_bytes_max.map(|bytes| (api.id.clone(), bytes)));
             // The series exists before the first history.
             api_history_bytes(&api.id).increment(0);
         }
-        throttles.forget_unused();
+        throttles
+            .forget_unused(|api, stage| by_api.get(api).is_some_and(|own| own.contains_key(stage)));
         reload_state.integrations.lock().retain(|_, made| made.integration.strong_count() > 0);
         reload_state.populations.lock().retain(|_, population| population.is_shared());
         let hub_keys = HubKeys::new(principals);
@@ -452,9 +453,14 @@ impl StageBuilder<'_> {
         let stage_metrics = series.register(|| StageMetrics::new(&api.id, name)).keeping(&series);
         let routes = api.routes.iter().filter_map(|(key, route)| {
             let series = SeriesOwner::of([&api.id, name, key.as_str()], is_deployed);
+            let metrics = stage_metrics.route(key.as_str(), series.clone());
+            // Only deployments can add so many routes that the unused ones must have no series.
+            if !is_deployed {
+                LazyLock::force(&metrics);
+            }
             let route = Route {
                 integration: integrations.get(&route.integration)?.clone(),
-                metrics: Arc::new(series.register(|| stage_metrics.route(key.as_str()))),
+                metrics: Arc::new(metrics),
                 _series: series,
                 is_two_way: route.is_two_way,
                 request_models: route.request_models.clone(),

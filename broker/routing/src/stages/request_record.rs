@@ -455,7 +455,7 @@ pub fn rejection(stage: &Stage, info: &ConnectionInfo, rejection: &Rejection) {
     let Refusal { status, message, reason, response_type, .. } = refusal;
     stage.metrics.handshakes.at(refusal.outcome()).increment(1);
     if (400..500).contains(status) {
-        let connect = stage.routes.connect().map(|connect| &*connect.metrics);
+        let connect = stage.routes.connect().map(|connect| &**connect.metrics);
         connect.unwrap_or(&stage.metrics.unrouted).client_errors.increment(1);
     }
     if *status == 429 {

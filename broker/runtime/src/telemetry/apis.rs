@@ -4,6 +4,8 @@
 //! Label values are names from the configuration, so their number is limited. Series without a
 //! route have an empty `route` label, which Prometheus treats as absent.
 
+use std::sync::LazyLock;
+
 use metrics::{Counter, Gauge, Histogram, SharedString};
 use posthorn_base::clock::epoch_ms;
 use posthorn_types::message::outcome::{DeliverError, Reached};
@@ -48,6 +50,9 @@ pub struct StageMetrics {
     /// For messages without a route, and for messages that backends post.
     pub unrouted: RouteMetrics,
 }
+
+/// Registers the series of a route when any of them is first used.
+pub type LazyRouteMetrics = LazyLock<RouteMetrics, Box<dyn FnOnce() -> RouteMetrics + Send>>;
 
 /// The series of one route of one stage.
 #[derive(Clone)]
@@ -245,8 +250,17 @@ impl StageMetrics {
         self
     }
 
-    pub fn route(&self, key: &str) -> RouteMetrics {
-        RouteMetrics::new(&self.labels, key)
+    pub fn route(&self, key: &str, owner: SeriesOwner) -> LazyRouteMetrics {
+        let labels = self.labels.clone();
+        let key = key.to_owned();
+        let [(_, api), (_, stage)] = &labels;
+        // Keeps the totals of the route's previous version until the next request.
+        let totals = SharedTotals::of([api, stage, &key]);
+        LazyLock::new(Box::new(move || {
+            let metrics = owner.register(|| RouteMetrics::new(&labels, &key));
+            drop(totals);
+            metrics
+        }))
     }
 
     /// A client has sent a message. `meter` belongs to its connection.

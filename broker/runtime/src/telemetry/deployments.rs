@@ -12,6 +12,8 @@ use posthorn_config::deployed::ProblemKind;
 use crate::telemetry::metric_registry::{Registry, Values};
 
 const PROBLEMS: &str = "posthorn_deployment_problems";
+const BYTES: &str = "posthorn_deployments_bytes";
+const LIMIT_BYTES: &str = "posthorn_deployments_limit_bytes";
 
 /// The current stages of each API that this process has served from a deployment at some time.
 static STAGES: Mutex<BTreeMap<Arc<str>, BTreeSet<Arc<str>>>> = Mutex::new(BTreeMap::new());
@@ -21,9 +23,26 @@ pub(super) fn describe(registry: &mut Registry) {
         PROBLEMS,
         vec![("kind", Values::Closed(ProblemKind::ALL.map(ProblemKind::name).into()))],
         "Granted APIs and stages that this node does not serve as they were deployed. \
-         `posthorn cluster status` names them.",
+         `conflict`: it rejects a file with the ID of a deployed API. `posthorn cluster status` names them.",
+    );
+    registry.describe_gauges(
+        BYTES,
+        Vec::new(),
+        "Memory that the deployed stages can need at this node, by its estimate.",
+    );
+    registry.describe_gauges(
+        LIMIT_BYTES,
+        Vec::new(),
+        "The value of node.deployments_bytes_max: this node rejects a deployment that would \
+         exceed it.",
     );
     show_deployment_problems(&[]);
+    show_deployment_memory(0, 0);
+}
+
+pub fn show_deployment_memory(bytes: u64, bytes_max: u64) {
+    metrics::gauge!(BYTES).set(bytes as f64);
+    metrics::gauge!(LIMIT_BYTES).set(bytes_max as f64);
 }
 
 pub fn show_deployment_problems(problems: &[ProblemKind]) {

@@ -3,13 +3,17 @@
 //! Handles are created once at startup: counting with a handle takes a few nanoseconds, but looking
 //! one up by name takes about sixty.
 
-use std::time::Duration;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use metrics::{Counter, Gauge, Histogram, Unit};
 use metrics_exporter_prometheus::{BuildError, PrometheusHandle};
+use parking_lot::Mutex;
 use posthorn_base::cgroup::MemoryLimits;
 use posthorn_base::old_names;
 
+use crate::telemetry::scrapers::Scrapers;
 use crate::telemetry::series_owner;
 use crate::telemetry::striped_counter::{self, StripedCounter};
 
@@ -84,6 +88,7 @@ pub struct Registry {
 #[derive(Clone)]
 pub struct Exporter {
     handle: PrometheusHandle,
+    scrapers: Arc<Mutex<Scrapers>>,
 }
 
 impl GaugeGuard {
@@ -253,17 +258,28 @@ impl Exporter {
         let handle = series_owner::builder()?.install_recorder()?;
         #[cfg(target_os = "linux")]
         metrics_process::Collector::default().describe();
-        Ok(Exporter { handle })
+        Ok(Exporter { handle, scrapers: Arc::default() })
     }
 
     pub fn render(&self) -> String {
+        self.render_after(None)
+    }
+
+    /// For a Prometheus server, which gets each new series of a route as zero first.
+    pub fn render_for(&self, scraper: IpAddr) -> String {
+        let previous_scrape = self.scrapers.lock().on_scrape(Instant::now(), scraper);
+        self.render_after(previous_scrape)
+    }
+
+    fn render_after(&self, previous_scrape: Option<Instant>) -> String {
         #[cfg(target_os = "linux")]
         metrics_process::Collector::default().collect();
         let memory = MemoryLimits::find().usage().unwrap_or_default();
         metrics::gauge!(MEMORY_USED).set(memory.bytes as f64);
         metrics::gauge!(MEMORY_LIMIT).set(memory.bytes_max as f64);
         striped_counter::export_all();
-        let recorded = old_names::with_metrics(series_owner::with_owned(self.handle.render()));
+        let recorded = series_owner::with_owned(self.handle.render(), previous_scrape);
+        let recorded = old_names::with_metrics(recorded);
         super::deployments::without_removed(recorded) + &super::loaded_files::rendered()
     }
 

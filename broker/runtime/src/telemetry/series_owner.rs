@@ -1,16 +1,18 @@
 //! Frees the series of a deployed stage or route when that is gone.
 //!
 //! A recorder cannot forget a series, and deployments can create any number of them. So each such
-//! stage and route has a recorder of its own, and their texts are merged.
+//! stage and route has a recorder of its own, and their texts are merged. A route gets its recorder
+//! with its first request.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Instant;
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusRecorder};
 use parking_lot::Mutex;
 
 /// By API, stage and route. `None` stands for the recorder of the process.
-type Owners = BTreeMap<[Box<str>; 3], Option<Weak<PrometheusRecorder>>>;
+type Owners = BTreeMap<[Box<str>; 3], Option<Weak<Owned>>>;
 
 static OWNERS: Mutex<Owners> = Mutex::new(BTreeMap::new());
 /// The description of each metric.
@@ -18,16 +20,25 @@ static HELP: Mutex<BTreeMap<&str, &str>> = Mutex::new(BTreeMap::new());
 
 /// Keeps the series of one stage or route.
 #[derive(Clone)]
-pub struct SeriesOwner(Option<Arc<PrometheusRecorder>>);
+pub struct SeriesOwner(Option<Arc<Owned>>);
+
+#[derive(Default)]
+struct Owned {
+    /// A route has no gauges, so all its series can begin with zero.
+    is_route: bool,
+    recorder: OnceLock<PrometheusRecorder>,
+    /// Set once the first series are registered.
+    shown_since: OnceLock<Instant>,
+}
 
 impl SeriesOwner {
     /// Existing series keep their owner, also if their API moves between a file and a deployment.
     pub fn of(names: [&str; 3], is_deployed: bool) -> SeriesOwner {
         let mut owners = OWNERS.lock();
         let known = owners.entry(names.map(Box::from)).or_insert(Some(Weak::new()));
-        let new = || builder().ok().map(|own| Arc::new(own.build_recorder()));
+        let is_route = !names[2].is_empty();
         let recorder = match known.as_ref().map(Weak::upgrade) {
-            Some(None) if is_deployed => new(),
+            Some(None) if is_deployed => Some(Arc::new(Owned { is_route, ..Owned::default() })),
             existing => existing.flatten(),
         };
         *known = recorder.as_ref().map(Arc::downgrade);
@@ -36,10 +47,22 @@ impl SeriesOwner {
 
     /// Owns the series that `create` registers.
     pub fn register<T>(&self, create: impl FnOnce() -> T) -> T {
-        match &self.0 {
-            Some(recorder) => metrics::with_local_recorder(&**recorder, create),
-            None => create(),
-        }
+        let Some(owned) = &self.0 else { return create() };
+        let recorder =
+            owned.recorder.get_or_init(|| builder().unwrap_or_default().build_recorder());
+        let created = metrics::with_local_recorder(recorder, create);
+        owned.shown_since.get_or_init(Instant::now);
+        created
+    }
+}
+
+impl Owned {
+    /// `None` while it has no series.
+    fn render(&self, previous_scrape: Option<Instant>) -> Option<String> {
+        let shown_since = *self.shown_since.get()?;
+        let text = self.recorder.get()?.handle().render();
+        let is_new = previous_scrape.is_some_and(|previous| previous <= shown_since);
+        Some(if is_new && self.is_route { zeroed(&text) } else { text })
     }
 }
 
@@ -59,33 +82,49 @@ pub(super) fn on_described(name: &'static str, help: &'static str) {
 }
 
 pub(super) fn run_upkeep() {
-    recorders().iter().for_each(|recorder| recorder.handle().run_upkeep());
+    for recorder in all_owned().iter().filter_map(|owned| owned.recorder.get()) {
+        recorder.handle().run_upkeep();
+    }
 }
 
 /// Adds all owned series to the text of the process's recorder. Each metric's lines stay together.
-pub(super) fn with_owned(text: String) -> String {
-    let texts: Vec<_> = recorders().iter().map(|recorder| recorder.handle().render()).collect();
-    if texts.is_empty() {
+/// The series of routes that are newer than `previous_scrape` are zero.
+pub(super) fn with_owned(text: String, previous_scrape: Option<Instant>) -> String {
+    let owned = all_owned();
+    if owned.is_empty() {
         return text;
     }
     let help = HELP.lock().clone();
     // By name and type.
-    let mut metrics = BTreeMap::<&str, String>::new();
-    for block in [&text].into_iter().chain(&texts).flat_map(|text| text.split("\n\n")) {
-        let Some((head, rest)) = block.split_once("# TYPE ") else { continue };
-        let Some((metric, series)) = rest.split_once('\n') else { continue };
-        let name = metric.split(' ').next().unwrap_or_default();
-        let lines = metrics.entry(metric).or_insert_with(|| match help.get(name) {
-            Some(help) if head.is_empty() => format!("# HELP {name} {help}\n# TYPE {metric}\n"),
-            Some(_) | None => format!("{head}# TYPE {metric}\n"),
-        });
-        lines.extend([series, "\n"]);
+    let mut metrics = BTreeMap::<String, String>::new();
+    let texts = owned.iter().filter_map(|owned| owned.render(previous_scrape));
+    for text in [text].into_iter().chain(texts) {
+        for block in text.split("\n\n") {
+            let Some((head, rest)) = block.split_once("# TYPE ") else { continue };
+            let Some((metric, series)) = rest.split_once('\n') else { continue };
+            let name = metric.split(' ').next().unwrap_or_default();
+            let lines = metrics.entry(metric.to_owned()).or_insert_with(|| match help.get(name) {
+                Some(help) if head.is_empty() => format!("# HELP {name} {help}\n# TYPE {metric}\n"),
+                Some(_) | None => format!("{head}# TYPE {metric}\n"),
+            });
+            lines.extend([series, "\n"]);
+        }
     }
-    metrics.values().flat_map(|lines| [lines, "\n"]).collect()
+    let mut all = String::with_capacity(metrics.values().map(|lines| lines.len() + 1).sum());
+    metrics.into_values().for_each(|lines| all.extend([&lines, "\n"]));
+    all
 }
 
-fn recorders() -> Vec<Arc<PrometheusRecorder>> {
+fn all_owned() -> Vec<Arc<Owned>> {
     let mut owners = OWNERS.lock();
     owners.retain(|_, known| known.as_ref().is_none_or(|own| own.strong_count() > 0));
     owners.values().flatten().filter_map(Weak::upgrade).collect()
+}
+
+fn zeroed(text: &str) -> String {
+    let lines = text.lines().map(|line| match line.rsplit_once(' ') {
+        Some((series, _)) if !line.starts_with('#') => [series, " 0\n"],
+        Some(_) | None => [line, "\n"],
+    });
+    lines.flatten().collect()
 }

@@ -366,6 +366,14 @@ groups:
           summary: 'A granted API of {{ or $labels.installation $labels.job }} has no deployment'
           description: 'Its clients get 503 until it is deployed or restored.'
           runbook: docs/runbook.md#posthorndeploymentmissing
+      - alert: PosthornDeploymentConflict
+        expr: max by (job, installation) (posthorn_deployment_problems{kind="conflict"}) > 0
+        for: 2m
+        labels: { severity: ticket }
+        annotations:
+          summary: 'An API file of {{ or $labels.installation $labels.job }} has the ID of a deployed API'
+          description: 'The nodes reject the file, and keep serving the deployment.'
+          runbook: docs/runbook.md#posthorndeploymentconflict
       - alert: PosthornDeploymentSecretInvalid
         expr: posthorn_deployment_problems{kind="secret"} > 0
         for: 5m

@@ -57,9 +57,14 @@ impl<'a> Address<'a> {
             return Ok(Some(only));
         }
         let stages = &self.known.stages;
-        // A deployment must not take the path from the API of a file.
+        // A later deployment does not take the path from a file. Nor does a later file get the
+        // messages of a deployment: the path is then ambiguous.
+        let was_deployed_first = self.permitted(caller).any(|Target { api, stage }| {
+            stages.deployed.slot(api, stage).is_some_and(|slot| slot.stored.is_first)
+        });
         let rank = |Target { api, .. }: &Target| {
-            (stages.addresses.is_default_api(api), !stages.addresses.is_deployed(api))
+            let is_earlier_file = !was_deployed_first && !stages.addresses.is_deployed(api);
+            (stages.addresses.is_default_api(api), is_earlier_file)
         };
         let best = self.permitted(caller).map(rank).max();
         let best: Vec<_> = self.permitted(caller).filter(|own| Some(rank(own)) == best).collect();

@@ -7,6 +7,7 @@
 //!   it applies at most once, and a late attempt neither undoes a rollback nor revives an API.
 //! * Each API has a stage, and the current and previous deployments of each stage are stored.
 
+pub mod memory;
 pub mod removal;
 pub mod rollout;
 
@@ -41,6 +42,17 @@ pub struct DeployedApi {
     pub receipts: VecDeque<Receipt>,
     /// Each request that was applied after this revision has its receipt.
     pub receipts_after: u64,
+    /// `None` if a node of release 0.7.0 has taken part in its latest deployment.
+    pub precedence: Option<Precedence>,
+}
+
+/// Records which names a deployed API had before any file. A node that starts later cannot tell.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Precedence {
+    /// Whether the latest deployment allows a file to hide the API.
+    pub is_behind_file: bool,
+    /// The stages that were deployed while no file of another API had a stage of their name.
+    pub first_stages: BTreeSet<Arc<str>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,6 +106,8 @@ pub struct Change {
     /// The API's revision. For [`Action::Remove`], the stage's [`Stage::closing_since`].
     pub expected: u64,
     pub action: Action,
+    /// Only [`Action::Deploy`] uses it.
+    pub precedence: Option<Precedence>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -214,12 +228,18 @@ impl Deployments {
                     self.check_new_api(&change.api, deploy.quota.as_ref())?;
                 }
                 api.deploy(deploy)?;
+                api.record_precedence(change.precedence.clone());
             }
             Action::Close(name) => {
                 let stage = api.stages.get_mut(name).ok_or(Rejection::UnknownStage)?;
                 stage.closing_since.get_or_insert(api.revision);
             }
-            Action::Remove(name) => drop(api.stages.remove(name)),
+            Action::Remove(name) => {
+                api.stages.remove(name);
+                if let Some(precedence) = &mut api.precedence {
+                    precedence.first_stages.remove(name);
+                }
+            }
         }
         Ok(api)
     }
@@ -285,6 +305,14 @@ impl DeployedApi {
             self.receipts_after = dropped.revision;
         }
         self.drop_oldest()
+    }
+
+    /// A stage stays the first of its name until it is removed.
+    fn record_precedence(&mut self, mut new: Option<Precedence>) {
+        if let Some((new, old)) = new.as_mut().zip(self.precedence.take()) {
+            new.first_stages.extend(old.first_stages);
+        }
+        self.precedence = new;
     }
 
     fn drop_oldest(&mut self) -> Result<(), Rejection> {

@@ -112,6 +112,7 @@ impl Removal {
     }
 
     fn change(&self, expected: u64, action: fn(Arc<str>) -> Action) -> Change {
-        Change { api: self.api.clone(), expected, action: action(self.stage.clone()) }
+        let action = action(self.stage.clone());
+        Change { api: self.api.clone(), expected, action, precedence: None }
     }
 }

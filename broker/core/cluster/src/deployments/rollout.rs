@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use posthorn_types::ids::NodeRun;
 
-use crate::deployments::{Action, Change, Deploy, Receipt, Rejection, RequestId};
+use crate::deployments::{Action, Change, Deploy, Precedence, Receipt, Rejection, RequestId};
 use crate::directory::Directory;
 
 pub struct Rollout {
@@ -47,11 +47,17 @@ impl Rollout {
     pub fn new(api: Arc<str>, expected: u64, deploy: Deploy) -> Rollout {
         Rollout {
             request: deploy.request,
-            change: Change { api, expected, action: Action::Deploy(deploy) },
+            change: Change { api, expected, action: Action::Deploy(deploy), precedence: None },
             has_proposed: false,
             receipt: None,
             answered: Answered::default(),
         }
+    }
+
+    /// Sets what the change records. Call it before the first proposal.
+    pub fn set_precedence(&mut self, precedence: Option<Precedence>) {
+        debug_assert!(!self.has_proposed, "two proposals of one call differ");
+        self.change.precedence = precedence;
     }
 
     /// Pass a barrier before each step.

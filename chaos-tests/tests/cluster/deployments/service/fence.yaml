@@ -40,12 +40,6 @@
     - { integration_type: HTTP_EVENT, integration_uri: "http://GOOD/", signing_secret_files: [FOLDER/events] }
     - { integration_type: HTTP_EVENT, integration_uri: "http://GOOD/", signing_secret_files: [.events] }
     - { integration_type: HTTP_EVENT, integration_uri: "http://GOOD/", signing_secret_files: [more/events] }
-- at: integrations.x
-  key: concurrency_max
-  cases: [{ integration_type: HTTP_EVENT, integration_uri: "http://GOOD/", concurrency_max: 60000 }]
-- at: integrations.x
-  key: queue_max
-  cases: [{ integration_type: HTTP_EVENT, integration_uri: "http://GOOD/", queue_max: 60000 }]
 - at: authorizers.login
   key: authorizer_uri
   cases:

@@ -1,5 +1,8 @@
 //! A stage or route that is gone, or that a node cannot serve, misleads nobody.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use posthorn_chaos::audiences::audience_in;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cells::TOKEN;
@@ -42,6 +45,25 @@ async fn an_unserved_stage_takes_no_message_and_is_removed_with_its_clients() {
 }
 
 #[tokio::test]
+async fn the_status_names_a_stage_until_its_removal_has_finished() {
+    let is_down = Arc::new(AtomicBool::new(true));
+    let fails = is_down.clone();
+    let status = move || if fails.load(Ordering::SeqCst) { 503 } else { 200 };
+    let backend = Backend::start(move |_| (status(), String::new())).await;
+    let cluster = granting(1, "chat: { backends: ['http://127.0.0.1:*'] }").start().await;
+    let deployer = Deployer::at(&cluster, 0).await;
+    deployer.deploy("chat", &calling("$disconnect", &backend.url())).await;
+    let mut client = connect(&cluster, 0, "/chat/prod").await.unwrap();
+    let recovery = async {
+        await_problems(&cluster, 0, "closing", &["chat"]).await;
+        is_down.store(false, Ordering::SeqCst);
+    };
+    let (removed, _, ()) = tokio::join!(deployer.remove("chat", "prod"), client.next(), recovery);
+    removed.unwrap();
+    await_problems(&cluster, 0, "closing", &[]).await;
+}
+
+#[tokio::test]
 async fn a_node_that_has_not_joined_calls_no_stage_unknown() {
     let mut cluster = granting(3, "chat: {}").prepare();
     cluster.spawn(0).await;
@@ -70,7 +92,9 @@ async fn a_removed_route_loses_its_series_and_is_named_in_failures() {
     deployer.deploy("chat", &chat).await;
     let mut client = connect(&cluster, 0, "/chat/prod").await.unwrap();
     let metrics = async || cluster.get(0, "/metrics").await.unwrap().1;
-    assert!(metrics().await.contains(r#"route="old""#));
+    client.send(r#"{"action":"old"}"#).await;
+    let has_series = || async { metrics().await.contains(r#"route="old""#).then_some(()) };
+    eventually("the route's series", has_series).await;
     chat["routes"].as_object_mut().unwrap().clear();
     deployer.deploy("chat", &chat).await;
     let is_gone = || async { (!metrics().await.contains(r#"route="old""#)).then_some(()) };

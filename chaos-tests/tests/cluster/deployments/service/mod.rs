@@ -9,6 +9,8 @@ mod failures;
 mod fence;
 mod inputs;
 mod leftovers;
+mod node_size;
+mod owners;
 mod permissions;
 
 use std::fs;

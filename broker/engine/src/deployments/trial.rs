@@ -1,0 +1,122 @@
+//! Compiles a document before it is committed, and checks that this node has room for it.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use posthorn_cluster::deployments::memory::{MemoryBudget, MemoryUse, Shortage};
+use posthorn_config::Config;
+use posthorn_config::deployed::{Compiled, Document, Footprint, Slot, compile, lines_of};
+use posthorn_proto::cluster::v1::{RolloutAnswer, RolloutRequest, StoredDocument};
+
+use crate::gateway::Gateway;
+
+/// Nodes send each other the history rules of all stages in one message, of at most twice this size.
+const RULE_BYTES_MAX: usize = 512 * 1024;
+
+pub(super) struct Trial {
+    pub(super) request: RolloutRequest,
+    pub(super) document: StoredDocument,
+    pub(super) config: Arc<Config>,
+    pub(super) gateway: Arc<Gateway>,
+    pub(super) memory: Arc<Mutex<MemoryBudget>>,
+}
+
+/// What is kept of the compiled stages.
+#[derive(Default)]
+struct Tried {
+    warnings: Vec<String>,
+    rule_bytes: usize,
+    footprints: Vec<Footprint>,
+}
+
+impl Trial {
+    /// Blocks.
+    pub(super) fn answer(&self) -> RolloutAnswer {
+        let mut answer = RolloutAnswer {
+            is_done: true,
+            is_hidden: self.config.has_file_for(&self.request.api),
+            stores_precedence: true,
+            ..RolloutAnswer::default()
+        };
+        match self.compile() {
+            Ok(tried) => {
+                let checked = self.check_rules(&tried).and_then(|()| self.reserve_memory(&tried));
+                answer.errors.extend(checked.err());
+                answer.warnings = tried.warnings;
+            }
+            Err(errors) => answer.errors = errors,
+        }
+        answer
+    }
+
+    fn compile(&self) -> Result<Tried, Vec<String>> {
+        let StoredDocument { format, text, .. } = &self.document;
+        let document = Document::stored(&self.request.api, *format, text)
+            .ok_or_else(|| vec!["document: has the format of a later release".to_owned()])?;
+        let mut tried = Tried::default();
+        let mut sibling: Option<Compiled> = None;
+        for stage in &self.request.stages {
+            let compiled = compile(&document, stage, &self.config, sibling.as_ref());
+            let compiled = compiled.map_err(|errors| lines_of(&errors.0))?;
+            tried.warnings.extend(lines_of(&compiled.warnings));
+            tried.rule_bytes += compiled.rule_bytes();
+            tried.footprints.push(compiled.footprint);
+            sibling = Some(compiled);
+        }
+        Ok(tried)
+    }
+
+    fn check_rules(&self, tried: &Tried) -> Result<(), String> {
+        let served = self.gateway.stages().deployed.clone();
+        let before: usize = served.slots().map(Slot::rule_bytes).sum();
+        let kept: usize = served.slots().filter(|own| self.keeps(own)).map(Slot::rule_bytes).sum();
+        if kept + tried.rule_bytes <= RULE_BYTES_MAX.max(before) {
+            return Ok(());
+        }
+        let rule =
+            "the cluster has no room for so many entries of `history`: join some with wildcards";
+        Err(format!("apis.{}.stages: {rule}", self.request.api))
+    }
+
+    fn reserve_memory(&self, tried: &Tried) -> Result<(), String> {
+        let api = &*self.request.api;
+        // In the other order, a change could be neither in the catalog nor reserved.
+        let mut budget = self.memory.lock();
+        let catalog = self.gateway.stages().deployed.clone();
+        let kept = catalog.slots_of(api).filter(|own| self.keeps(own)).filter_map(Slot::footprint);
+        let new = tried.footprints.iter().map(|footprint| (&*self.document.text, *footprint));
+        let bytes = Footprint::total(kept.chain(new));
+        let bytes_max = self.config.deployments_bytes_max();
+        let served = MemoryUse { by_api: catalog.bytes_by_api(), bytes_max };
+        let now = Instant::now();
+        let checked = budget.check(now, &served, api, bytes);
+        checked.map_err(|shortage| error_of(api, bytes, bytes_max, shortage))?;
+        if !self.request.is_dry_run {
+            budget.reserve(now, api, bytes);
+        }
+        Ok(())
+    }
+
+    /// Whether the change leaves a stage as it is.
+    fn keeps(&self, Slot { stored, .. }: &Slot) -> bool {
+        let RolloutRequest { api, stages, .. } = &self.request;
+        *stored.api != **api || stages.iter().all(|own| **own != *stored.name)
+    }
+}
+
+fn error_of(api: &str, bytes: u64, bytes_max: u64, shortage: Shortage) -> String {
+    let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
+    let reserved = match shortage.reserved_bytes {
+        0 => String::new(),
+        bytes => format!(", and {} are reserved for up to a minute for their changes", mib(bytes)),
+    };
+    format!(
+        "apis.{api}: its stages would need {} of memory, but node.deployments_bytes_max is {}, of \
+         which other APIs use {}{reserved}: remove stages, routes or patterns, or ask the operator \
+         to raise the limit",
+        mib(bytes),
+        mib(bytes_max),
+        mib(shortage.used_bytes),
+    )
+}
