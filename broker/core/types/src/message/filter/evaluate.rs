@@ -25,6 +25,9 @@ impl Condition {
                 let value = value.evaluate(fields);
                 list.iter().any(|item| item.evaluate(fields) == value)
             }
+            Condition::InTexts(text, texts) => {
+                text.evaluate(fields).is_some_and(|text| texts.contains(&*text))
+            }
             Condition::InGroups(name) => {
                 name.evaluate(fields).is_some_and(|name| fields.groups.contains(&name))
             }

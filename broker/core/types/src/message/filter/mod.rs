@@ -19,10 +19,12 @@
 //! * Only `eq`, `ne` and `in` find null. Other comparisons of null are false, as are functions of null that return true
 //!   or false. All other functions of null are null.
 //! * Nesting is limited, so neither parsing nor matching can exhaust the stack.
+//! * The work for one connection is limited.
 //!
-//! Checked by `a_filter_matches_exactly_if_its_negation_does_not`, `only_equality_finds_null` and
-//! `hostile_nesting_is_rejected_before_the_stack_is_exhausted`.
+//! Checked by `a_filter_matches_exactly_if_its_negation_does_not`, `only_equality_finds_null`,
+//! `hostile_nesting_is_rejected_before_the_stack_is_exhausted` and `the_work_for_each_connection_is_limited`.
 
+mod cost;
 mod evaluate;
 mod parse;
 #[cfg(test)]
@@ -40,6 +42,8 @@ use crate::message::tags::Tags;
 pub const TEXT_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of conditions that are joined by `and` and `or`.
 pub const CLAUSES_MAX: usize = 100;
+/// Maximum bytes that the functions of a filter read for each connection.
+const READ_BYTES_MAX: usize = 48 * 1024;
 
 /// A condition for connections. Cheap to clone.
 #[derive(Clone)]
@@ -79,6 +83,10 @@ pub enum FilterFault {
     TooLong,
     #[error("a filter has at most {CLAUSES_MAX} conditions joined by `and` and `or`")]
     TooManyClauses,
+    #[error(
+        "its functions would read more than {READ_BYTES_MAX} bytes for each connection: call fewer of them"
+    )]
+    TooExpensive,
     #[error("nested too deeply")]
     TooDeep,
     #[error("unexpected character {0:?}")]

@@ -1,7 +1,9 @@
 //! Parses filters and checks the types of all values.
 
 use crate::message::filter::tree::{Condition, Expression, Number, Substring, Text};
-use crate::message::filter::{CLAUSES_MAX, FilterFault, TEXT_BYTES_MAX, evaluate};
+use crate::message::filter::{
+    CLAUSES_MAX, FilterFault, READ_BYTES_MAX, TEXT_BYTES_MAX, cost, evaluate,
+};
 
 /// Maximum nesting of parentheses and `not`. Programs often add a pair of parentheses with each clause.
 pub(super) const DEPTH_MAX: usize = CLAUSES_MAX;
@@ -35,10 +37,14 @@ pub(super) fn parse(text: &str) -> Parsed<Condition> {
     let mut parser = Parser { text, token: "", at: 0, clauses: 1, depth: 0, call_depth: 0 };
     parser.advance()?;
     let filter = parser.disjunction()?;
-    match parser.token {
-        "" => filter.condition(),
-        _ => Err(parser.unexpected("`and`, `or` or the end of the filter")),
+    if !parser.token.is_empty() {
+        return Err(parser.unexpected("`and`, `or` or the end of the filter"));
     }
+    let condition = filter.condition()?;
+    if cost::bytes_read(&condition) > READ_BYTES_MAX {
+        return Err((0, FilterFault::TooExpensive));
+    }
+    Ok(condition)
 }
 
 impl<'a> Parser<'a> {
@@ -116,7 +122,14 @@ impl<'a> Parser<'a> {
             items.push(self.operand_like(&left.expression)?);
         }
         self.advance()?;
-        Ok(Condition::In(left.expression, items))
+        let literal = |item: &Expression| match item {
+            Expression::Text(Text::Constant(text)) => Some(text.clone()),
+            _ => None,
+        };
+        Ok(match (left.expression, items.iter().map(literal).collect()) {
+            (Expression::Text(text), Some(texts)) => Condition::InTexts(text, texts),
+            (value, _) => Condition::In(value, items),
+        })
     }
 
     /// Parses an operand that can be equal to `other`.

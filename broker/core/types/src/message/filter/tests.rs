@@ -249,6 +249,22 @@ fn length_and_clauses_are_limited() {
 }
 
 #[test]
+fn the_work_for_each_connection_is_limited() {
+    let clause = "contains(tolower(trim(concat(userId, '-'))), 'ann-42-')";
+    assert!(matches(&vec![clause; CLAUSES_MAX].join(" and ")));
+    let names: String = (0..2000).map(|number| format!("'{number}',")).collect();
+    assert!(matches(&format!("userId in ({names}'Ann-42')")));
+    assert!(!matches(&format!("userId in ({names}'Ann')")));
+
+    let conversions = vec!["tolower(toupper(userId))"; 600].join(",");
+    let long = format!("tolower(toupper(tolower(concat(userId, '{}'))))", "ä".repeat(8000));
+    for list in [conversions, long] {
+        let error = error(&format!("'x' in ({list})"));
+        assert!(error.ends_with("for each connection: call fewer of them"), "{error}");
+    }
+}
+
+#[test]
 fn hostile_nesting_is_rejected_before_the_stack_is_exhausted() {
     let nested = |depth| format!("{}true{}", "(".repeat(depth), ")".repeat(depth));
     assert!(matches(&nested(DEPTH_MAX)));

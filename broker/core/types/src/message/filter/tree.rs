@@ -1,6 +1,7 @@
 //! The parsed form of a filter. Each type of value has its own expressions, so types cannot be confused.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 /// An expression that is true or false, never null.
 pub enum Condition {
@@ -10,6 +11,8 @@ pub enum Condition {
     Any(Vec<Condition>),
     /// The value equals an item of the list. For `eq`, the list has one item.
     In(Expression, Vec<Expression>),
+    /// The same for a list of literal texts, which may be long.
+    InTexts(Text, BTreeSet<Box<str>>),
     InGroups(Text),
     Ordered(Number, fn(&i64, &i64) -> bool, Number),
     /// `startswith`, `endswith` or `contains`.

@@ -1,0 +1,90 @@
+//! Estimates the work of a filter for one connection. A publish repeats it for all of its audience.
+//!
+//! The unit is a byte of text that a function or comparison reads.
+
+use crate::message::filter::tree::{Condition, Expression, Number, Text};
+
+/// The assumed length of a user ID or another property.
+const PROPERTY_BYTES: usize = 64;
+/// For each operation, besides its bytes.
+const OPERATION_BYTES: usize = 2;
+
+/// The bytes that have been read so far.
+struct Reads(usize);
+
+pub(super) fn bytes_read(condition: &Condition) -> usize {
+    let mut reads = Reads(0);
+    reads.condition(condition);
+    reads.0
+}
+
+impl Reads {
+    fn condition(&mut self, condition: &Condition) {
+        self.0 += OPERATION_BYTES;
+        match condition {
+            Condition::Constant(_) => {}
+            Condition::Not(condition) => self.condition(condition),
+            Condition::All(all) | Condition::Any(all) => {
+                all.iter().for_each(|one| self.condition(one));
+            }
+            Condition::In(value, list) => {
+                self.expression(value);
+                list.iter().for_each(|item| self.expression(item));
+            }
+            Condition::InTexts(text, _) | Condition::InGroups(text) => _ = self.text(text),
+            Condition::Ordered(left, _, right) => {
+                self.number(left);
+                self.number(right);
+            }
+            Condition::Tested(text, _, part) => {
+                self.read(text);
+                self.read(part);
+            }
+        }
+    }
+
+    fn expression(&mut self, expression: &Expression) {
+        match expression {
+            Expression::Null => self.0 += OPERATION_BYTES,
+            Expression::Condition(condition) => self.condition(condition),
+            Expression::Number(number) => self.number(number),
+            Expression::Text(text) => _ = self.text(text),
+        }
+    }
+
+    fn number(&mut self, number: &Number) {
+        self.0 += OPERATION_BYTES;
+        match number {
+            Number::Null | Number::Constant(_) | Number::GroupCount => {}
+            Number::Length(text) => _ = self.read(text),
+            Number::IndexOf(texts) => {
+                self.read(&texts.0);
+                self.read(&texts.1);
+            }
+        }
+    }
+
+    /// Counts a function's argument, and returns its length.
+    fn read(&mut self, text: &Text) -> usize {
+        let bytes = self.text(text);
+        self.0 += bytes;
+        bytes
+    }
+
+    /// Counts the work of computing a text, and returns its length.
+    fn text(&mut self, text: &Text) -> usize {
+        self.0 += OPERATION_BYTES;
+        match text {
+            Text::Null => 0,
+            Text::Constant(text) => text.len(),
+            Text::UserId | Text::ConnectionId | Text::Protocol | Text::Tag(_) => PROPERTY_BYTES,
+            Text::Converted(_, text) => self.read(text),
+            Text::Concatenated(texts) => self.read(&texts.0) + self.read(&texts.1),
+            Text::Part(part) => {
+                self.number(&part.start);
+                part.count.iter().for_each(|count| self.number(count));
+                self.read(&part.text)
+            }
+        }
+    }
+}
