@@ -26,6 +26,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "hub", check: parsers::hub, seeds: parsers::hub_seeds },
     Target { name: "filter", check: parsers::filter, seeds: parsers::filter_seeds },
     Target { name: "template", check: parsers::template, seeds: parsers::template_seeds },
+    Target { name: "model", check: parsers::model, seeds: parsers::model_seeds },
     Target { name: "token", check: parsers::token, seeds: parsers::token_seeds },
     Target { name: "records", check: records, seeds: record_seeds },
     Target {

@@ -1,9 +1,11 @@
-//! Checks of the core's parsers: messages of hub clients, filters, templates and tokens.
+//! Checks of the core's parsers: messages of hub clients, filters, templates, models and tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
+use posthorn_api_gateway::budget::Budget;
 use posthorn_api_gateway::event::fields::Fields;
+use posthorn_api_gateway::model::Model;
 use posthorn_api_gateway::route::expression::{Expression, Purpose, RequestBody};
 use posthorn_api_gateway::template::{Dialect, Limits, Source, Template};
 use posthorn_auth::jwt::{self, KeySet};
@@ -114,7 +116,8 @@ pub(super) fn template(input: &[u8]) {
         context: r#"{"connectionId":"abc=","identity":{"sourceIp":"::1"}}"#,
         stage_variables: &BTreeMap::from([("tier".to_owned(), "gold".to_owned())]),
     };
-    let limits = Limits { output_bytes_max: 4096, iterations_max: 100, work_max: 1 << 18 };
+    let budget = Budget::new(1 << 20, 1 << 18);
+    let limits = Limits { output_bytes_max: 4096, iterations_max: 100, budget };
     for dialect in [Dialect::ApiGateway, Dialect::Velocity] {
         if let Ok(rendered) = template.render(&source, dialect, limits) {
             assert!(rendered.text.len() <= limits.output_bytes_max);
@@ -135,6 +138,26 @@ pub(super) fn template_seeds() -> Vec<Vec<u8>> {
         "#set($context.requestOverride.header.a = $stageVariables.tier)#define($d)x#end$d#stop",
     ];
     templates.map(|template| format!("{template}\0{body}").into_bytes()).into()
+}
+
+/// The input is a schema, a zero byte, and a message. The fuzzer's limits check time and memory.
+pub(super) fn model(input: &[u8]) {
+    let input = String::from_utf8_lossy(input);
+    let (schema, message) = input.split_once('\0').unwrap_or((&input, "{}"));
+    let Ok(schema) = serde_json::from_str(schema) else { return };
+    let Ok(model) = Model::compile(&schema) else { return };
+    assert_eq!(model.validate(message), model.validate(message));
+}
+
+pub(super) fn model_seeds() -> Vec<Vec<u8>> {
+    let message = r#"{"id":7,"name":"änn","tags":["a",1.5,null],"next":{"next":{"id":"x"}}}"#;
+    let schemas = [
+        r#"{"type":"object","required":["id"],"properties":{"name":{"pattern":"^[a-z]{1,9}$","maxLength":9}}}"#,
+        r##"{"properties":{"id":{"type":"integer"},"next":{"oneOf":[{"type":"null"},{"$ref":"#"}]}}}"##,
+        r##"{"definitions":{"a":{"anyOf":[{"enum":[1,"a"]},{"not":{"multipleOf":0.5}}]}},"additionalProperties":{"items":{"$ref":"#/definitions/a"},"uniqueItems":true}}"##,
+        r#"{"allOf":[{"patternProperties":{"^n":{"minProperties":1}}},{"dependencies":{"id":["name"]}}]}"#,
+    ];
+    schemas.iter().map(|schema| format!("{schema}\0{message}").into_bytes()).collect()
 }
 
 /// The input is a token, a set of keys, or the claims of a token that is then signed.

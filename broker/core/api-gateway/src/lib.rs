@@ -2,12 +2,14 @@
 
 pub mod access_log;
 pub mod address;
+pub mod budget;
 pub mod call;
 pub mod event;
 pub mod failures;
 pub mod mapping;
 pub mod media_type;
 pub mod model;
+pub mod pattern;
 pub mod proxies;
 pub mod retries;
 pub mod route;

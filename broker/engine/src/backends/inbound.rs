@@ -302,8 +302,8 @@ fn refuse(
         let record = RequestRecord::new(stage, &handle.info, request, EventType::Message);
         let record = record.with_route(key).with_span(span);
         let is_plain = matches!(rejected, Rejected::NoRoute) && in_flight.event.is_none();
-        let selected = is_plain.then(|| stage.routes.key_in(&in_flight.message)).flatten();
-        let selected = selected.map(|key| format!("Forbidden: the route key is `{key:.128}`"));
+        let selected = is_plain.then(|| stage.routes.why_unrouted(&in_flight.message)).flatten();
+        let selected = selected.map(|why| format!("Forbidden: {why}"));
         let record = match rejected {
             Rejected::NoRoute if selected.is_some() => {
                 record.with_cause(selected.as_deref().unwrap_or_default())

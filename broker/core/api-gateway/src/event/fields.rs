@@ -77,6 +77,11 @@ impl<'a> Fields<'a> {
         field.map_or(&[], |(_, values)| values)
     }
 
+    /// What a budget pays for looking up a name.
+    pub(crate) fn steps_to_find(&self, name: &str) -> usize {
+        self.fields.len() * (2 + name.len())
+    }
+
     pub fn last(&self, name: &str) -> Option<&str> {
         self.all(name).last().map(|value| &**value)
     }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use posthorn_types::connection::message::Message;
 use posthorn_types::json::{self, Key};
 
+use crate::budget::{Budget, OverBudget};
 use crate::event::answer::parse_status;
 use crate::event::fields::Fields;
 use crate::mapping::content_handling::{ContentHandling, NotBase64};
@@ -22,7 +23,7 @@ use crate::mapping::parameters::{MapError, Mapped, RequestParameters, ResponsePa
 use crate::mapping::responses::{Answer, ResponseTable};
 use crate::mapping::templates::{Passthrough, Selected, TemplateTable};
 use crate::route::expression::RequestBody;
-use crate::template::{Dialect, Limits, RenderError, Rendered, Source, Template};
+use crate::template::{RenderError, Rendered, Template};
 
 #[derive(Debug, PartialEq)]
 pub struct CustomMapping {
@@ -77,6 +78,12 @@ pub enum CustomError {
     Content(#[from] NotBase64),
 }
 
+impl From<OverBudget> for CustomError {
+    fn from(OverBudget: OverBudget) -> CustomError {
+        CustomError::Map(MapError::Selection)
+    }
+}
+
 impl CustomMapping {
     /// Returns None if the client gets no reply. `status`, `headers` and `body` are those of the
     /// backend's response.
@@ -90,16 +97,18 @@ impl CustomMapping {
         let Some(responses) = &self.responses else { return Ok(None) };
         let text = text_of(body);
         let answer = Answer { status, headers, body: &text, request_body: &facts.body };
-        let response = responses.select(&answer).ok_or(CustomError::NoResponse)?;
-        let context = facts.context_with_status(status);
-        let source = facts.source_of_answer(&text, &context);
-        let headers = response.parameters.map(&answer, &context, source.stage_variables)?;
-        let made = match response.templates.find(&answer) {
-            Some(template) => Some(Message::text(render(template, &source)?.text)),
-            None => None,
-        };
-        let body = convert(response.content_handling, made.unwrap_or_else(|| body.clone()))?;
-        Ok(Some(Reply { headers, body }))
+        facts.within_budget(text.len(), |budget| {
+            let response = responses.select(&answer, budget)?.ok_or(CustomError::NoResponse)?;
+            let context = facts.context_with_status(status);
+            let source = facts.source_of_answer(&text, &context);
+            let variables = source.stage_variables;
+            let headers = response.parameters.map(&answer, &context, variables, budget)?;
+            let body = match response.templates.find_within(&answer, budget)? {
+                Some(template) => Message::text(template.render_within(&source, budget)?.text),
+                None => body.clone(),
+            };
+            Ok(Some(Reply { headers, body: convert(response.content_handling, body)? }))
+        })
     }
 }
 
@@ -110,13 +119,24 @@ impl RequestMapping {
         facts: &Facts<'_>,
         message: Option<&Message>,
     ) -> Result<Outgoing, CustomError> {
+        facts.within_budget(0, |budget| self.outgoing_within(facts, message, budget))
+    }
+
+    fn outgoing_within(
+        &self,
+        facts: &Facts<'_>,
+        message: Option<&Message>,
+        budget: &mut Budget,
+    ) -> Result<Outgoing, CustomError> {
         let source = facts.source();
-        let mut mapped = self.parameters.map(&source)?;
-        let selected = self.templates.select(self.passthrough, &RequestBody(source.body));
+        let mut mapped = self.parameters.map_within(&source, budget)?;
+        let selected =
+            self.templates.select(self.passthrough, &RequestBody(source.body), budget)?;
         let is_templated = matches!(selected, Selected::Template(_));
         let body = match selected {
             Selected::Template(template) => {
-                let Rendered { text, headers, query, path } = render(template, &source)?;
+                let Rendered { text, headers, query, path } =
+                    template.render_within(&source, budget)?;
                 mapped.replace(Mapped { headers, query, path })?;
                 Message::text(text)
             }
@@ -136,10 +156,6 @@ pub fn mock_status(request: &Message) -> Option<u16> {
     let quoted = text.replacen("'statusCode'", "statusCode", 1);
     let quoted = quoted.replacen("statusCode", "\"statusCode\"", 1);
     find(text).or_else(|| find(&quoted))
-}
-
-fn render(template: &Template, source: &Source<'_>) -> Result<Rendered, RenderError> {
-    template.render(source, Dialect::ApiGateway, Limits::default())
 }
 
 fn convert(handling: Option<ContentHandling>, body: Message) -> Result<Message, NotBase64> {
@@ -262,6 +278,33 @@ mod tests {
         assert_eq!(said.unwrap().unwrap().body, Message::text("404 join: gone"));
         let said = reply(&mapping, 200, &Message::binary(vec![1]));
         assert_eq!(said.unwrap().unwrap().body, Message::binary(vec![1]));
+    }
+
+    #[test]
+    fn a_request_and_its_reply_share_one_budget() {
+        let costly = "#foreach($a in [1..150])#foreach($b in [1..1000])#set($c = $b)#end#end";
+        let mapping = CustomMapping {
+            request: request(&[("$default", costly)]),
+            ..custom(vec![("$default", response(&[("$default", costly)]))])
+        };
+        let message = Message::text("{}");
+        assert!(reply(&mapping, 200, &message).is_ok());
+        let replied = with_facts(&message, |facts| {
+            assert!(mapping.request.outgoing(facts, Some(&message)).is_ok());
+            mapping.reply(facts, 200, &Fields::default(), &message)
+        });
+        assert!(matches!(replied, Err(CustomError::Render(_))), "{replied:?}");
+    }
+
+    #[test]
+    fn a_template_can_read_a_reply_of_several_megabytes() {
+        let item = r#"{"id":12345,"name":"a name of some length"},"#;
+        let body = format!(r#"{{"items":[{}0],"total":7}}"#, item.repeat(130_000));
+        let template =
+            "$input.json('$.total') #foreach($i in [1..100])$input.path(\"$.items[$i].id\")#end";
+        let mapping = custom(vec![("$default", response(&[("$default", template)]))]);
+        let said = reply(&mapping, 200, &Message::text(body)).unwrap().unwrap();
+        assert_eq!(said.body, Message::text(format!("7 {}", "12345".repeat(100))));
     }
 
     #[test]

@@ -1,11 +1,13 @@
 //! The data of an event that templates and parameter mappings can use.
 
 use std::borrow::Cow;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use posthorn_types::connection::message::{Message, MessageKind};
 
+use crate::budget::Budget;
 use crate::event::fields::Fields;
 use crate::event::proxy::{Event, StageVariables};
 use crate::template::Source;
@@ -22,6 +24,8 @@ pub struct Facts<'a> {
     query: Fields<'a>,
     context: String,
     stage_variables: &'a StageVariables,
+    /// The steps that mapping the event has taken so far.
+    steps_spent: AtomicU64,
 }
 
 impl<'a> Facts<'a> {
@@ -38,11 +42,12 @@ impl<'a> Facts<'a> {
             query,
             context: event.context_json(),
             stage_variables: event.stage_variables(),
+            steps_spent: AtomicU64::new(0),
         }
     }
 
     pub fn source(&self) -> Source<'_> {
-        let Facts { body, headers, query, context, stage_variables } = self;
+        let Facts { body, headers, query, context, stage_variables, .. } = self;
         Source { body, headers, query, context, stage_variables }
     }
 
@@ -50,6 +55,20 @@ impl<'a> Facts<'a> {
     pub fn source_of_answer<'b>(&'b self, body: &'b str, context: &'b str) -> Source<'b> {
         let Facts { headers, query, stage_variables, .. } = self;
         Source { body, headers, query, context, stage_variables }
+    }
+
+    /// The request and the reply share one budget, because a mock's reply follows without a pause.
+    pub(super) fn within_budget<T>(
+        &self,
+        reply_bytes: usize,
+        work: impl FnOnce(&mut Budget) -> T,
+    ) -> T {
+        let whole = Budget::for_mapping(self.body.len().max(reply_bytes));
+        let steps = whole.steps().saturating_sub(self.steps_spent.load(Ordering::Relaxed));
+        let mut budget = Budget::new(steps, whole.bytes());
+        let result = work(&mut budget);
+        self.steps_spent.fetch_add(steps - budget.steps(), Ordering::Relaxed);
+        result
     }
 
     /// `$context` with the status of the response.

@@ -14,15 +14,23 @@
 //! choice: headers that control framing or routing cannot be set, and a value that would break out
 //! of its header is an error and is not truncated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use crate::budget::Budget;
 use crate::mapping::responses::Answer;
 use crate::mapping::value::{RequestValue, ResponseValue, Values, parse_name};
 use crate::route::jsonpath::PathFault;
+use crate::route::reader::{EvaluateError, Reader};
 use crate::template::Source;
 
 /// Maximum length of a value. Its source may be a whole message.
 pub const VALUE_BYTES_MAX: usize = 8 * 1024;
+/// Maximum size of all headers, of all query parameters, or of all path parameters. A node keeps
+/// them while it waits for the backend.
+const TOTAL_BYTES_MAX: usize = 256 * 1024;
+/// Counted for each parameter, besides its name and value.
+const PARAMETER_BYTES: usize = 32;
+const PARAMETER_STEPS: usize = 200;
 
 /// Headers that belong to the connection to the backend, not to the request.
 const NOT_SETTABLE: &[&str] = &[
@@ -106,6 +114,29 @@ pub enum MapError {
     ControlCharacter { name: String },
     #[error("the header {name} cannot be set")]
     NotSettable { name: String },
+    #[error("with {name}, the parameters have more than {TOTAL_BYTES_MAX} bytes")]
+    TooMany { name: String },
+    #[error("mapping {name} needs too much time or memory")]
+    TooMuchWork { name: String },
+    #[error("selecting a template or a response needs too much time or memory")]
+    Selection,
+}
+
+/// The bytes of the parameters of one kind.
+#[derive(Default)]
+struct Total(usize);
+
+impl Total {
+    fn add(&mut self, name: &str, value: &str) -> Result<(), MapError> {
+        if value.len() > VALUE_BYTES_MAX {
+            return Err(MapError::TooLong { name: name.to_owned() });
+        }
+        self.0 += PARAMETER_BYTES + name.len() + value.len();
+        if self.0 > TOTAL_BYTES_MAX {
+            return Err(MapError::TooMany { name: format!("{name:.128}") });
+        }
+        Ok(())
+    }
 }
 
 impl Mapped {
@@ -116,16 +147,18 @@ impl Mapped {
             return Err(MapError::NotSettable { name: name.clone() });
         }
         check_headers(&headers)?;
-        let all = headers.iter().chain(&query).chain(&path);
-        if let Some((name, _)) = all.clone().find(|(_, value)| value.len() > VALUE_BYTES_MAX) {
-            return Err(MapError::TooLong { name: name.clone() });
+        for overrides in [&headers, &query, &path] {
+            let mut total = Total::default();
+            overrides.iter().try_for_each(|(name, value)| total.add(name, value))?;
         }
-        let is_among =
-            |name: &str| headers.iter().any(|(other, _)| other.eq_ignore_ascii_case(name));
-        self.headers.retain(|(name, _)| !is_among(name));
+        let names: BTreeSet<_> =
+            headers.iter().map(|(name, _)| name.to_ascii_lowercase()).collect();
+        self.headers
+            .retain(|(name, _)| names.is_empty() || !names.contains(&name.to_ascii_lowercase()));
         self.headers.extend(headers);
         for (mapped, overrides) in [(&mut self.query, query), (&mut self.path, path)] {
-            mapped.retain(|(name, _)| !overrides.iter().any(|(other, _)| other == name));
+            let names: BTreeSet<_> = overrides.iter().map(|(name, _)| name).collect();
+            mapped.retain(|(name, _)| !names.contains(name));
             mapped.extend(overrides);
         }
         Ok(())
@@ -169,12 +202,25 @@ impl RequestParameters {
         self.path.iter().map(|(name, _)| &**name)
     }
 
+    /// For an integration without templates.
     pub fn map(&self, source: &Source<'_>) -> Result<Mapped, MapError> {
+        self.map_within(source, &mut Budget::for_mapping(source.body.len()))
+    }
+
+    pub(super) fn map_within<'a>(
+        &'a self,
+        source: &Source<'a>,
+        budget: &mut Budget,
+    ) -> Result<Mapped, MapError> {
         let RequestParameters { headers, query, path } = self;
-        Ok(Mapped {
-            headers: map_headers(headers, |value| value.of(source))?,
-            query: map_all(query, |value| value.of(source))?,
-            path: map_all(path, |value| value.of(source))?,
+        budget.lend(|budget| {
+            let mut body = Reader::new(source.body);
+            let mut map = |parameters: &'a [(Box<str>, RequestValue)]| {
+                map_all(parameters, budget, |value, budget| value.of(source, &mut body, budget))
+            };
+            let headers = map(headers)?;
+            check_headers(&headers)?;
+            Ok(Mapped { headers, query: map(query)?, path: map(path)? })
         })
     }
 }
@@ -205,8 +251,16 @@ impl ResponseParameters {
         answer: &Answer<'_>,
         context: &str,
         stage_variables: &BTreeMap<String, String>,
+        budget: &mut Budget,
     ) -> Result<Vec<(String, String)>, MapError> {
-        map_headers(&self.headers, |value| value.of(answer, context, stage_variables))
+        let mut body = Reader::new(answer.body);
+        let headers = budget.lend(|budget| {
+            map_all(&self.headers, budget, |value, budget| {
+                value.of(answer, context, stage_variables, &mut body, budget)
+            })
+        })?;
+        check_headers(&headers)?;
+        Ok(headers)
     }
 }
 
@@ -219,15 +273,6 @@ fn parse_header(name: &str, value: &str) -> Result<Box<str>, ParameterFault> {
         return Err(ParameterFault::ControlCharacter);
     }
     Ok(name)
-}
-
-fn map_headers<'a, V>(
-    parameters: &'a [(Box<str>, V)],
-    values: impl Fn(&'a V) -> Values<'a>,
-) -> Result<Vec<(String, String)>, MapError> {
-    let mapped = map_all(parameters, values)?;
-    check_headers(&mapped)?;
-    Ok(mapped)
 }
 
 fn is_settable(name: &str) -> bool {
@@ -243,16 +288,26 @@ fn check_headers(headers: &[(String, String)]) -> Result<(), MapError> {
 
 fn map_all<'a, V>(
     parameters: &'a [(Box<str>, V)],
-    values: impl Fn(&'a V) -> Values<'a>,
+    budget: &mut Budget,
+    mut values: impl FnMut(&'a V, &mut Budget) -> Result<Values<'a>, EvaluateError>,
 ) -> Result<Vec<(String, String)>, MapError> {
     let mut mapped = Vec::new();
+    let mut total = Total::default();
     for (name, parameter) in parameters {
-        for value in values(parameter) {
-            let name = name.to_string();
-            if value.len() > VALUE_BYTES_MAX {
-                return Err(MapError::TooLong { name });
+        let paid = budget.pay(PARAMETER_STEPS).map_err(EvaluateError::from);
+        let values = match paid.and_then(|()| values(parameter, budget)) {
+            Ok(values) => values,
+            Err(EvaluateError::NotJson) => continue,
+            Err(EvaluateError::TooLong) => {
+                return Err(MapError::TooLong { name: name.to_string() });
             }
-            mapped.push((name, value.into_owned()));
+            Err(EvaluateError::TooMuchWork) => {
+                return Err(MapError::TooMuchWork { name: name.to_string() });
+            }
+        };
+        for value in values {
+            total.add(name, &value)?;
+            mapped.push((name.to_string(), value.into_owned()));
         }
     }
     Ok(mapped)
@@ -331,7 +386,8 @@ mod tests {
             let answer = Answer { status: 201, headers: &headers, body: BODY, request_body: "" };
             let parameters = ResponseParameters::parse([(key, value)]).unwrap();
             let expected = mapped.iter().map(|value| ("A".to_owned(), (*value).to_owned()));
-            let mapped = parameters.map(&answer, CONTEXT, &stage_variables());
+            let mapped =
+                parameters.map(&answer, CONTEXT, &stage_variables(), &mut Budget::for_mapping(0));
             assert_eq!(mapped, Ok(expected.collect()), "{key} = {value}");
         }
     }
@@ -343,6 +399,17 @@ mod tests {
         let long = "x".repeat(VALUE_BYTES_MAX + 1);
         let error = map("path.a", "route.request.body", &long).unwrap_err();
         assert_eq!(error, MapError::TooLong { name: "a".to_owned() });
+    }
+
+    #[test]
+    fn the_total_size_of_parameters_is_limited() {
+        let pairs = [("integration.request.header.A", "route.request.body"); 40];
+        let body = "x".repeat(VALUE_BYTES_MAX);
+        let too_many = MapError::TooMany { name: "A".to_owned() };
+        let mapped = map_with(&RequestParameters::parse(pairs).unwrap(), &body);
+        assert_eq!(mapped, Err(too_many.clone()));
+        let query = vec![("A".to_owned(), body); 40];
+        assert_eq!(Mapped::default().replace(Mapped { query, ..Mapped::default() }), Err(too_many));
     }
 
     #[test]

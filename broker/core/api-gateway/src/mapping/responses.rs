@@ -9,11 +9,10 @@ use std::borrow::{Borrow, Cow};
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use regex::Regex;
-
+use crate::budget::{Budget, OverBudget};
 use crate::event::fields::Fields;
-use crate::route::expression::{EvaluateError, Expression, Resolver, Variable, path_text};
-use crate::template::regexes;
+use crate::pattern::{Extent, Pattern};
+use crate::route::expression::{EvaluateError, Expression, Resolver, Variable};
 
 const DEFAULT: &str = "$default";
 /// An error message may be longer than a key. Texts beyond this limit match only `$default`.
@@ -31,7 +30,7 @@ pub struct ResponseTable<T> {
 /// A response whose key is a regular expression.
 #[derive(Debug, Clone)]
 struct PatternResponse<T> {
-    pattern: Regex,
+    pattern: Pattern,
     response: T,
 }
 
@@ -41,7 +40,7 @@ pub enum ResponseKey {
     Default,
     Literal(Box<str>),
     /// As written, including the slashes.
-    Pattern(Box<str>, Regex),
+    Pattern(Box<str>, Pattern),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -89,22 +88,33 @@ impl<T> ResponseTable<T> {
 
     /// Returns None if nothing matches and there is no `$default`. If the expression refers to a
     /// value in a body that is not JSON, its result is empty.
-    pub fn select(&self, answer: &Answer<'_>) -> Option<&T> {
-        let text = match self.expression.evaluate_within(TEXT_BYTES_MAX, answer) {
+    pub fn select(
+        &self,
+        answer: &Answer<'_>,
+        budget: &mut Budget,
+    ) -> Result<Option<&T>, OverBudget> {
+        let text = match self.expression.evaluate_within(TEXT_BYTES_MAX, answer, budget) {
             Ok(text) => text,
             Err(EvaluateError::NotJson) => Cow::Borrowed(""),
-            Err(EvaluateError::TooLong) => return self.default.as_ref(),
+            Err(EvaluateError::TooLong) => return Ok(self.default.as_ref()),
+            Err(EvaluateError::TooMuchWork) => return Err(OverBudget),
         };
-        let literal = self.literals.get(&*text);
-        let pattern = || self.patterns.values().find(|entry| entry.pattern.is_match(&text));
-        let response = literal.or_else(|| pattern().map(|entry| &entry.response));
-        response.or(self.default.as_ref())
+        if let Some(response) = self.literals.get(&*text) {
+            return Ok(Some(response));
+        }
+        for PatternResponse { pattern, response } in self.patterns.values() {
+            if pattern.is_match_within(&text, budget)? {
+                return Ok(Some(response));
+            }
+        }
+        Ok(self.default.as_ref())
     }
 }
 
+/// The table compares the texts of the patterns, which are its keys.
 impl<T: PartialEq> PartialEq for PatternResponse<T> {
     fn eq(&self, other: &PatternResponse<T>) -> bool {
-        self.pattern.as_str() == other.pattern.as_str() && self.response == other.response
+        self.response == other.response
     }
 }
 
@@ -123,29 +133,33 @@ impl FromStr for ResponseKey {
         }
         let inner = text.strip_prefix('/').and_then(|rest| rest.strip_suffix('/'));
         let Some(inner) = inner else { return Ok(ResponseKey::Literal(text.into())) };
-        let pattern = regexes::compile_whole(inner).map_err(ResponseKeyError::Pattern)?;
+        let pattern = Pattern::compile(inner, Extent::WholeText, &mut { Budget::UNLIMITED });
+        let pattern = pattern.map_err(|why| ResponseKeyError::Pattern(why.to_string().into()))?;
         Ok(ResponseKey::Pattern(text.into(), pattern))
     }
 }
 
 impl Resolver for Answer<'_> {
-    fn resolve<'a>(
-        &'a self,
-        variable: &'a Variable,
-    ) -> Result<Option<Cow<'a, str>>, EvaluateError> {
+    fn request_body(&self) -> &str {
+        self.request_body
+    }
+
+    fn response_body(&self) -> &str {
+        self.body
+    }
+
+    fn resolve(&self, variable: &Variable) -> Option<Cow<'_, str>> {
         match variable {
-            Variable::RequestBody(path) => path_text(path, self.request_body),
-            Variable::ResponseBody(path) => path_text(path, self.body),
-            Variable::ResponseStatus => Ok(Some(self.status.to_string().into())),
+            Variable::ResponseStatus => Some(self.status.to_string().into()),
             Variable::ResponseHeader(name) => {
-                Ok(self.headers.last_ignoring_case(name).map(Cow::Borrowed))
+                self.headers.last_ignoring_case(name).map(Cow::Borrowed)
             }
-            Variable::ResponseHeaderValues(name) => {
-                Ok(joined(self.headers.all_ignoring_case(name)))
-            }
-            Variable::RequestHeader(_) | Variable::BasePath | Variable::UsageIdentifierKey => {
-                Ok(None)
-            }
+            Variable::ResponseHeaderValues(name) => joined(self.headers.all_ignoring_case(name)),
+            Variable::RequestBody(_)
+            | Variable::ResponseBody(_)
+            | Variable::RequestHeader(_)
+            | Variable::BasePath
+            | Variable::UsageIdentifierKey => None,
         }
     }
 }
@@ -188,7 +202,7 @@ mod tests {
             let headers = Fields::of_headers([("X-Kind", "1"), ("x-kind", "2")]);
             let answer = Answer { status: 404, headers: &headers, body: BODY, request_body: "" };
             let table = table(expression, keys);
-            assert_eq!(table.select(&answer).copied(), fitting, "{expression} {keys:?}");
+            assert_eq!(select(&table, &answer), fitting, "{expression} {keys:?}");
         }
     }
 
@@ -197,7 +211,7 @@ mod tests {
         let (table, headers) =
             (table("$integration.response.body.x", &["/.+/"]), Fields::default());
         let answer = Answer { status: 200, headers: &headers, body: "x", request_body: "" };
-        assert_eq!(table.select(&answer), None);
+        assert_eq!(select(&table, &answer), None);
     }
 
     #[test]
@@ -207,7 +221,7 @@ mod tests {
         for (length, fitting) in [(5000, "/(?s).*end/"), (TEXT_BYTES_MAX, "$default")] {
             let body = format!(r#"{{"errorMessage":"{}\nend"}}"#, "x".repeat(length));
             let answer = Answer { status: 200, headers: &headers, body: &body, request_body: "" };
-            assert_eq!(table.select(&answer), Some(&fitting));
+            assert_eq!(select(&table, &answer), Some(fitting));
         }
     }
 
@@ -219,6 +233,10 @@ mod tests {
         for pattern in ["/(/", "/a)(b/", "/(?=x)/", "/(a)\\1/"] {
             assert!(matches!(error(pattern), ResponseKeyError::Pattern(_)), "{pattern}");
         }
+    }
+
+    fn select<'a>(table: &ResponseTable<&'a str>, answer: &Answer<'_>) -> Option<&'a str> {
+        table.select(answer, &mut Budget::for_mapping(0)).unwrap().copied()
     }
 
     /// A table whose responses are their own keys.

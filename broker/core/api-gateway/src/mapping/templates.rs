@@ -7,7 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::route::expression::{Expression, Resolver};
+use crate::budget::{Budget, OverBudget};
+use crate::route::expression::{EvaluateError, Expression, RESULT_BYTES_MAX, Resolver};
 
 const DEFAULT: &str = "$default";
 const JSON: &str = "application/json";
@@ -66,22 +67,41 @@ impl<T> TemplateTable<T> {
         }
     }
 
-    /// The template that the expression selects, or else that of `$default`.
+    /// The template that the expression selects, or else that of `$default`. None if the expression
+    /// exceeds the budget of a selection.
     pub fn find(&self, resolver: &impl Resolver) -> Option<&T> {
-        let key =
-            self.expression.as_ref().and_then(|expression| expression.evaluate(resolver).ok());
-        let named = key.and_then(|key| self.templates.get(&*key));
-        let by_type = || self.templates.get(JSON).filter(|_| self.expression.is_none());
-        named.or_else(|| self.templates.get(DEFAULT)).or_else(by_type)
+        let mut budget = Budget::for_selection(resolver.request_body().len());
+        self.find_within(resolver, &mut budget).ok()?
     }
 
-    pub fn select(&self, passthrough: Passthrough, resolver: &impl Resolver) -> Selected<'_, T> {
-        match (self.find(resolver), passthrough) {
+    pub fn find_within(
+        &self,
+        resolver: &impl Resolver,
+        budget: &mut Budget,
+    ) -> Result<Option<&T>, OverBudget> {
+        let default = self.templates.get(DEFAULT);
+        let Some(expression) = &self.expression else {
+            return Ok(default.or_else(|| self.templates.get(JSON)));
+        };
+        match expression.evaluate_within(RESULT_BYTES_MAX, resolver, budget) {
+            Ok(key) => Ok(self.templates.get(&*key).or(default)),
+            Err(EvaluateError::NotJson | EvaluateError::TooLong) => Ok(default),
+            Err(EvaluateError::TooMuchWork) => Err(OverBudget),
+        }
+    }
+
+    pub fn select(
+        &self,
+        passthrough: Passthrough,
+        resolver: &impl Resolver,
+        budget: &mut Budget,
+    ) -> Result<Selected<'_, T>, OverBudget> {
+        Ok(match (self.find_within(resolver, budget)?, passthrough) {
             (Some(template), _) => Selected::Template(template),
             (None, Passthrough::WhenNoMatch) => Selected::AsItIs,
             (None, Passthrough::WhenNoTemplates) if self.templates.is_empty() => Selected::AsItIs,
             (None, Passthrough::WhenNoTemplates | Passthrough::Never) => Selected::Refused,
-        }
+        })
     }
 }
 
@@ -120,14 +140,22 @@ mod tests {
         use Passthrough::{Never, WhenNoMatch, WhenNoTemplates};
         let body = RequestBody(r#"{"kind":"b"}"#);
         let (none, other) = (table("$request.body.kind", &[]), table("$request.body.kind", &["a"]));
-        assert_eq!(none.select(WhenNoMatch, &body), Selected::AsItIs);
-        assert_eq!(other.select(WhenNoMatch, &body), Selected::AsItIs);
-        assert_eq!(none.select(WhenNoTemplates, &body), Selected::AsItIs);
-        assert_eq!(other.select(WhenNoTemplates, &body), Selected::Refused);
-        assert_eq!(none.select(Never, &body), Selected::Refused);
-        assert_eq!(other.select(Never, &body), Selected::Refused);
+        assert_eq!(select(&none, WhenNoMatch, body), Selected::AsItIs);
+        assert_eq!(select(&other, WhenNoMatch, body), Selected::AsItIs);
+        assert_eq!(select(&none, WhenNoTemplates, body), Selected::AsItIs);
+        assert_eq!(select(&other, WhenNoTemplates, body), Selected::Refused);
+        assert_eq!(select(&none, Never, body), Selected::Refused);
+        assert_eq!(select(&other, Never, body), Selected::Refused);
         let same = table("$request.body.kind", &["b"]);
-        assert_eq!(same.select(Never, &body), Selected::Template(&"b".to_owned()));
+        assert_eq!(select(&same, Never, body), Selected::Template(&"b".to_owned()));
+    }
+
+    fn select<'a>(
+        table: &'a TemplateTable<String>,
+        passthrough: Passthrough,
+        body: RequestBody<'_>,
+    ) -> Selected<'a, String> {
+        table.select(passthrough, &body, &mut Budget::for_mapping(0)).unwrap()
     }
 
     /// A table whose templates are their own keys.

@@ -9,12 +9,15 @@
 //! Invariant: nothing that a client sends can change the scheme, the host or the port, or lead to a
 //! different path by dots or slashes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::event::fields::decode;
 use crate::mapping::parameters::RequestParameters;
+
+/// No HTTP client accepts a longer path. A placeholder may be repeated any number of times.
+const PATH_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UriTemplate {
@@ -54,6 +57,8 @@ pub enum FillError {
     Missing { name: Box<str> },
     #[error("the path would have a segment that is empty, `.` or `..`")]
     Step,
+    #[error("the path would have more than {PATH_BYTES_MAX} bytes")]
+    TooLong,
 }
 
 impl UriTemplate {
@@ -117,9 +122,10 @@ impl UriTemplate {
         if !self.query.is_empty() {
             put(&self.query);
         }
+        let mapped: BTreeSet<&str> = query.iter().map(|(name, _)| &**name).collect();
         for pair in passed_on.split('&').filter(|pair| !pair.is_empty()) {
             let name = decode(pair.split('=').next().unwrap_or_default());
-            if !query.iter().any(|(mapped, _)| *mapped == name) {
+            if !mapped.contains(&*name) {
                 put(pair);
             }
         }
@@ -138,12 +144,18 @@ impl UriTemplate {
 
     fn put_path(&self, uri: &mut String, values: &[(String, String)]) -> Result<(), FillError> {
         let start = uri.len();
+        // If a name is repeated, its first value wins.
+        let values: BTreeMap<&str, &str> =
+            values.iter().rev().map(|(name, value)| (&**name, &**value)).collect();
         for part in &self.path {
+            if uri.len() - start > PATH_BYTES_MAX {
+                return Err(FillError::TooLong);
+            }
             match part {
                 Part::Literal(text) => uri.push_str(text),
                 Part::Placeholder(name) => {
-                    let value = values.iter().find(|(other, _)| **other == **name);
-                    let (_, value) = value.ok_or(FillError::Missing { name: name.clone() })?;
+                    let value = values.get(&**name);
+                    let value = value.ok_or_else(|| FillError::Missing { name: name.clone() })?;
                     if value.is_empty() {
                         return Err(FillError::Step);
                     }
@@ -193,6 +205,13 @@ fn encode(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repeated_placeholders_cannot_make_a_path_of_any_length() {
+        let uri = UriTemplate::parse(&format!("http://a/{}", "{b}".repeat(100))).unwrap();
+        let values = [("b".to_owned(), "x".repeat(1000))];
+        assert_eq!(uri.fill(&values, "", &[]), Err(FillError::TooLong));
+    }
 
     #[test]
     fn placeholders_are_filled_and_queries_appended() {

@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 
 use posthorn_types::json::{self, Key, Kind};
 
-use crate::mapping::parameters::ParameterFault;
+use crate::budget::Budget;
+use crate::mapping::parameters::{ParameterFault, VALUE_BYTES_MAX};
 use crate::mapping::responses::Answer;
+use crate::route::document::SCAN_STEPS;
 use crate::route::jsonpath::{JsonPath, PathError};
+use crate::route::reader::{EvaluateError, Reader};
 use crate::route::stringify::stringify;
 use crate::template::Source;
 
@@ -58,6 +61,8 @@ pub(super) enum Count {
 /// No value, one value or, for headers and query parameters, several values.
 pub(super) type Values<'a> = Vec<Cow<'a, str>>;
 
+type Found<'a> = Result<Values<'a>, EvaluateError>;
+
 impl RequestValue {
     pub fn parse(text: &str) -> Result<RequestValue, ParameterFault> {
         if let Some(common) = CommonValue::parse(text)? {
@@ -80,13 +85,25 @@ impl RequestValue {
         }
     }
 
-    pub fn of<'a>(&'a self, source: &Source<'a>) -> Values<'a> {
-        let Source { body, headers, query, context, stage_variables } = *source;
+    /// `body` reads the body of the source.
+    pub fn of<'a>(
+        &'a self,
+        source: &Source<'a>,
+        body: &mut Reader<'a>,
+        budget: &mut Budget,
+    ) -> Found<'a> {
+        let Source { headers, query, context, stage_variables, .. } = *source;
         match self {
-            RequestValue::Common(value) => value.of(context, stage_variables),
-            RequestValue::Header(name, count) => count.of(headers.all_ignoring_case(name)),
-            RequestValue::Query(name, count) => count.of(query.all(name)),
-            RequestValue::Body(path) => of_body(body, path.as_ref()),
+            RequestValue::Common(value) => value.of(context, stage_variables, budget),
+            RequestValue::Header(name, count) => {
+                budget.pay(headers.steps_to_find(name))?;
+                Ok(count.of(headers.all_ignoring_case(name)))
+            }
+            RequestValue::Query(name, count) => {
+                budget.pay(query.steps_to_find(name))?;
+                Ok(count.of(query.all(name)))
+            }
+            RequestValue::Body(path) => of_body(body, path.as_ref(), budget),
         }
     }
 }
@@ -114,17 +131,23 @@ impl ResponseValue {
         }
     }
 
+    /// `body` reads the body of the answer.
     pub fn of<'a>(
         &'a self,
         answer: &Answer<'a>,
         context: &'a str,
         stage_variables: &'a BTreeMap<String, String>,
-    ) -> Values<'a> {
+        body: &mut Reader<'a>,
+        budget: &mut Budget,
+    ) -> Found<'a> {
         match self {
-            ResponseValue::Common(value) => value.of(context, stage_variables),
-            ResponseValue::Header(name, count) => count.of(answer.headers.all_ignoring_case(name)),
-            ResponseValue::Body(path) => of_body(answer.body, path.as_ref()),
-            ResponseValue::Status => vec![answer.status.to_string().into()],
+            ResponseValue::Common(value) => value.of(context, stage_variables, budget),
+            ResponseValue::Header(name, count) => {
+                budget.pay(answer.headers.steps_to_find(name))?;
+                Ok(count.of(answer.headers.all_ignoring_case(name)))
+            }
+            ResponseValue::Body(path) => of_body(body, path.as_ref(), budget),
+            ResponseValue::Status => Ok(vec![answer.status.to_string().into()]),
         }
     }
 }
@@ -151,10 +174,12 @@ impl CommonValue {
         &'a self,
         context: &'a str,
         stage_variables: &'a BTreeMap<String, String>,
-    ) -> Values<'a> {
+        budget: &mut Budget,
+    ) -> Found<'a> {
         let value = match self {
             CommonValue::Static(text) => Some(Cow::Borrowed(&**text)),
             CommonValue::Context(keys) => {
+                budget.pay(context.len() * 2 * SCAN_STEPS)?;
                 let found = json::find(context, keys).ok().flatten();
                 found.filter(|value| value.kind() != Kind::Null).map(stringify)
             }
@@ -162,7 +187,7 @@ impl CommonValue {
                 stage_variables.get(&**name).map(|value| value.as_str().into())
             }
         };
-        Vec::from_iter(value)
+        Ok(Vec::from_iter(value))
     }
 }
 
@@ -197,8 +222,7 @@ fn body_path(path: &str) -> Result<Option<JsonPath>, ParameterFault> {
     }
 }
 
-fn of_body<'a>(body: &'a str, path: Option<&JsonPath>) -> Values<'a> {
-    let Some(path) = path else { return vec![body.into()] };
-    let selection = path.select(body).ok();
-    Vec::from_iter(selection.and_then(|selection| selection.text()))
+fn of_body<'a>(body: &mut Reader<'a>, path: Option<&JsonPath>, budget: &mut Budget) -> Found<'a> {
+    let Some(path) = path else { return Ok(vec![body.body().into()]) };
+    body.text_at(path, VALUE_BYTES_MAX, budget).map(Vec::from_iter)
 }

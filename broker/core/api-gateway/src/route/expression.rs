@@ -14,9 +14,10 @@
 
 use std::borrow::Cow;
 
-use posthorn_types::json::NotJson;
-
-use crate::route::jsonpath::{JsonPath, PathError, PathFault};
+use crate::budget::Budget;
+use crate::route::jsonpath::{PathError, PathFault};
+pub use crate::route::reader::EvaluateError;
+use crate::route::reader::Reader;
 use crate::route::variable::VariableFault;
 pub use crate::route::variable::{Purpose, Variable};
 
@@ -65,21 +66,20 @@ pub enum ExpressionFault {
     Path(PathFault),
 }
 
-/// The expression has no result for this message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum EvaluateError {
-    /// The expression refers to a value in a text that is not JSON.
-    #[error("not JSON")]
-    NotJson,
-    #[error("the result is longer than any key")]
-    TooLong,
-}
-
 /// Provides the values of variables.
 pub trait Resolver {
-    /// None if the variable has no value.
-    fn resolve<'a>(&'a self, variable: &'a Variable)
-    -> Result<Option<Cow<'a, str>>, EvaluateError>;
+    /// The text in which `request.body` has its paths.
+    fn request_body(&self) -> &str;
+
+    /// The text in which `integration.response.body` has its paths.
+    fn response_body(&self) -> &str {
+        ""
+    }
+
+    /// The value of a variable that is not in a body. None if it has no value.
+    fn resolve(&self, _variable: &Variable) -> Option<Cow<'_, str>> {
+        None
+    }
 }
 
 /// Resolves only the variables of a message. All others have no value.
@@ -129,71 +129,46 @@ impl Expression {
         &'a self,
         resolver: &'a impl Resolver,
     ) -> Result<Cow<'a, str>, EvaluateError> {
-        self.evaluate_within(RESULT_BYTES_MAX, resolver)
+        let mut budget = Budget::for_selection(resolver.request_body().len());
+        self.evaluate_within(RESULT_BYTES_MAX, resolver, &mut budget)
     }
 
-    /// The same with another limit, for results that are not only compared with keys.
-    pub fn evaluate_within<'a>(
+    /// The same with other limits.
+    pub(crate) fn evaluate_within<'a>(
         &'a self,
         bytes_max: usize,
         resolver: &'a impl Resolver,
+        budget: &mut Budget,
     ) -> Result<Cow<'a, str>, EvaluateError> {
-        let text = match &*self.parts {
-            [Part::Literal(text)] => Cow::Borrowed(&**text),
-            [Part::Variable(variable)] => resolver.resolve(variable)?.unwrap_or_default(),
-            parts => Cow::Owned(concatenate(parts, bytes_max, resolver)?),
-        };
-        if text.len() > bytes_max { Err(EvaluateError::TooLong) } else { Ok(text) }
+        budget.lend(|budget| {
+            let mut request = Reader::new(resolver.request_body());
+            let mut response = Reader::new(resolver.response_body());
+            let mut text = Cow::Borrowed("");
+            for part in &self.parts {
+                let value = match part {
+                    Part::Literal(literal) => Some(Cow::Borrowed(&**literal)),
+                    Part::Variable(Variable::RequestBody(path)) => {
+                        request.text_at(path, bytes_max, budget)?
+                    }
+                    Part::Variable(Variable::ResponseBody(path)) => {
+                        response.text_at(path, bytes_max, budget)?
+                    }
+                    Part::Variable(variable) => resolver.resolve(variable),
+                };
+                text += value.unwrap_or_default();
+                if text.len() > bytes_max {
+                    return Err(EvaluateError::TooLong);
+                }
+            }
+            Ok(text)
+        })
     }
 }
 
 impl Resolver for RequestBody<'_> {
-    fn resolve<'a>(
-        &'a self,
-        variable: &'a Variable,
-    ) -> Result<Option<Cow<'a, str>>, EvaluateError> {
-        match variable {
-            Variable::RequestBody(path) => path_text(path, self.0),
-            Variable::RequestHeader(_)
-            | Variable::BasePath
-            | Variable::UsageIdentifierKey
-            | Variable::ResponseStatus
-            | Variable::ResponseHeader(_)
-            | Variable::ResponseHeaderValues(_)
-            | Variable::ResponseBody(_) => Ok(None),
-        }
+    fn request_body(&self) -> &str {
+        self.0
     }
-}
-
-/// The text of the value at a path in a body.
-pub fn path_text<'a>(
-    path: &JsonPath,
-    body: &'a str,
-) -> Result<Option<Cow<'a, str>>, EvaluateError> {
-    match path.select(body) {
-        Ok(selection) => Ok(selection.text()),
-        Err(NotJson) => Err(EvaluateError::NotJson),
-    }
-}
-
-fn concatenate(
-    parts: &[Part],
-    bytes_max: usize,
-    resolver: &impl Resolver,
-) -> Result<String, EvaluateError> {
-    let mut text = String::new();
-    for part in parts {
-        match part {
-            Part::Literal(literal) => text.push_str(literal),
-            Part::Variable(variable) => {
-                text.push_str(&resolver.resolve(variable)?.unwrap_or_default());
-            }
-        }
-        if text.len() > bytes_max {
-            return Err(EvaluateError::TooLong);
-        }
-    }
-    Ok(text)
 }
 
 struct Parser<'a> {

@@ -6,23 +6,21 @@
 //! inner = "'" text "'" | '"' text '"' | index | "-" index | "*"
 //! ```
 //!
-//! A path is *definite* if it selects at most one value, so if it has neither `*` nor `..`. The
-//! names and indexes at its beginning are resolved in the same pass that validates the text. Only
-//! the steps from the first `*`, `..` or negative index on are resolved afterwards.
+//! A path is *definite* if it selects at most one value, so if it has neither `*` nor `..`.
 //!
 //! Indexes count from 0, and negative ones from the end, as in Jayway's implementation, to which
 //! API Gateway's documentation refers. Filters, scripts, slices, unions and functions are rejected:
 //! routes are selected by scalars.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
+use posthorn_types::json::{self, Key};
 
-use posthorn_types::json::{self, Key, Kind, NotJson, Value};
-
-use crate::route::stringify::{stringify, stringify_all};
+use crate::budget::{Budget, OverBudget};
+use crate::route::document::{Document, NodeId};
 
 /// JSON cannot be nested deeper.
 const STEPS_MAX: usize = json::DEPTH_MAX as usize;
+/// For applying a step to a value, and for each value that this yields.
+const VALUE_STEPS: usize = 6;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JsonPath {
@@ -34,13 +32,13 @@ pub struct JsonPath {
 
 /// The values that a path selects.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Selection<'a> {
+pub(crate) enum Selection {
     /// A definite path that selects nothing.
     Missing,
     /// The value of a definite path.
-    One(Value<'a>),
+    One(NodeId),
     /// The values of any other path. A value precedes those that it contains.
-    Many(Vec<Value<'a>>),
+    Many(Vec<NodeId>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,6 +94,11 @@ pub enum PathFault {
 }
 
 impl JsonPath {
+    /// The path without steps, which selects the whole text.
+    pub(crate) fn whole() -> JsonPath {
+        JsonPath::new(Vec::new())
+    }
+
     pub fn parse(text: &str) -> Result<JsonPath, PathError> {
         let mut parser = Parser { text, at: 0 };
         let mut steps = Vec::new();
@@ -130,34 +133,39 @@ impl JsonPath {
         self.indirect.iter().all(Step::is_definite)
     }
 
-    /// Takes one pass over the text. A path with `..` takes another pass for each level of nesting.
-    pub fn select<'a>(&self, text: &'a str) -> Result<Selection<'a>, NotJson> {
-        let found = json::find(text, &self.direct)?;
+    /// The steps of a path that has only names, and indexes from the start.
+    pub(crate) fn as_keys(&self) -> Option<&[Key]> {
+        self.indirect.is_empty().then_some(&self.direct)
+    }
+
+    /// A step yields each value of the document at most once.
+    pub(crate) fn select(
+        &self,
+        document: &Document<'_>,
+        budget: &mut Budget,
+    ) -> Result<Selection, OverBudget> {
+        let mut found = Some(document.root());
+        for key in &self.direct {
+            let Some(value) = found else { break };
+            found = child(document, value, key, budget)?;
+        }
         if self.indirect.is_empty() {
             return Ok(found.map_or(Selection::Missing, Selection::One));
         }
         let mut values = Vec::from_iter(found);
         for step in &self.indirect {
-            values = step.apply(&values);
+            let mut next = Vec::new();
+            for value in &values {
+                step.apply(document, *value, &mut next, budget)?;
+            }
+            budget.pay(50 + (values.len() + next.len()) * VALUE_STEPS)?;
+            values = next;
         }
         Ok(match values.first() {
             Some(value) if self.is_definite() => Selection::One(*value),
             None if self.is_definite() => Selection::Missing,
             Some(_) | None => Selection::Many(values),
         })
-    }
-}
-
-impl<'a> Selection<'a> {
-    /// None if nothing was selected. The values of an indefinite path become the text of an array,
-    /// but if there are none, the result is None and not an empty array.
-    pub fn text(&self) -> Option<Cow<'a, str>> {
-        match self {
-            Selection::Missing => None,
-            Selection::One(value) => Some(stringify(*value)),
-            Selection::Many(values) if values.is_empty() => None,
-            Selection::Many(values) => Some(stringify_all(values.iter().copied()).into()),
-        }
     }
 }
 
@@ -169,58 +177,47 @@ impl Step {
         }
     }
 
-    fn apply<'a>(&self, values: &[Value<'a>]) -> Vec<Value<'a>> {
-        let values = values.iter().copied();
+    fn apply(
+        &self,
+        document: &Document<'_>,
+        value: NodeId,
+        found: &mut Vec<NodeId>,
+        budget: &mut Budget,
+    ) -> Result<(), OverBudget> {
         match self {
-            Step::Direct(Key::Name(name)) => {
-                values.filter_map(|value| member(value, name)).collect()
+            Step::Direct(key) => found.extend(child(document, value, key, budget)?),
+            Step::FromEnd(index) => {
+                let index = document.children(value).len().checked_sub(*index);
+                found.extend(index.and_then(|index| document.element(value, index)));
             }
-            Step::Direct(Key::Index(index)) => {
-                values.filter_map(|value| value.elements().nth(*index)).collect()
-            }
-            Step::FromEnd(index) => values.filter_map(|value| from_end(value, *index)).collect(),
-            Step::Every => values.flat_map(children).collect(),
-            Step::Anywhere => values.flat_map(descendants).collect(),
+            Step::Every => found.extend(document.children(value)),
+            Step::Anywhere => add_descendants(document, value, found),
         }
+        Ok(())
     }
 }
 
-fn member<'a>(object: Value<'a>, name: &str) -> Option<Value<'a>> {
-    object.members().filter(|(quoted, _)| quoted.is(name)).map(|(_, value)| value).last()
-}
-
-fn from_end(array: Value<'_>, index: usize) -> Option<Value<'_>> {
-    let length = array.elements().count();
-    array.elements().nth(length.checked_sub(index)?)
-}
-
-/// If a name is repeated, the last member wins, at the position of the first.
-fn children(value: Value<'_>) -> Vec<Value<'_>> {
-    if value.kind() == Kind::Array {
-        return value.elements().collect();
-    }
-    let mut children = Vec::new();
-    let mut places = BTreeMap::new();
-    for (name, member) in value.members() {
-        let place = *places.entry(name.decode()).or_insert(children.len());
-        if place == children.len() {
-            children.push(member);
-        } else {
-            children[place] = member;
+fn child(
+    document: &Document<'_>,
+    value: NodeId,
+    key: &Key,
+    budget: &mut Budget,
+) -> Result<Option<NodeId>, OverBudget> {
+    match key {
+        Key::Name(name) => {
+            budget.pay_lookup(name, document.children(value).len())?;
+            Ok(document.member(value, name))
         }
+        Key::Index(index) => Ok(document.element(value, *index)),
     }
-    children
 }
 
-/// The value and everything in it. Each value precedes those that it contains.
-fn descendants(value: Value<'_>) -> Vec<Value<'_>> {
-    let mut found = Vec::new();
-    let mut waiting = vec![value];
-    while let Some(value) = waiting.pop() {
-        found.push(value);
-        waiting.extend(children(value).into_iter().rev());
+/// Adds the value, and then everything in it. Recurses only as deep as JSON may be nested.
+fn add_descendants(document: &Document<'_>, value: NodeId, found: &mut Vec<NodeId>) {
+    found.push(value);
+    for child in document.children(value) {
+        add_descendants(document, child, found);
     }
-    found
 }
 
 struct Parser<'a> {

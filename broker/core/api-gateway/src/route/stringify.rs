@@ -29,15 +29,18 @@ pub fn stringify(value: Value<'_>) -> Cow<'_, str> {
         Kind::String => value.as_string().unwrap_or_default(),
         Kind::Number => decimal(value.raw()),
         Kind::Null | Kind::Boolean => Cow::Borrowed(value.raw()),
-        Kind::Array => Cow::Owned(stringify_all(value.elements())),
+        Kind::Array => Cow::Owned(stringify_all(value.elements(), usize::MAX)),
         Kind::Object => compact(value.raw()),
     }
 }
 
-/// The text of an array with these values.
-pub fn stringify_all<'a>(values: impl Iterator<Item = Value<'a>>) -> String {
+/// The text of an array with these values. It omits the rest once it has more than `bytes_max`.
+pub fn stringify_all<'a>(values: impl Iterator<Item = Value<'a>>, bytes_max: usize) -> String {
     let mut text = String::from("[");
     for (index, value) in values.enumerate() {
+        if text.len() > bytes_max {
+            break;
+        }
         if index > 0 {
             text.push_str(", ");
         }
@@ -78,7 +81,7 @@ pub fn compact(json: &str) -> Cow<'_, str> {
 }
 
 /// The position after the string that begins here.
-fn string_end(bytes: &[u8], start: usize) -> usize {
+pub(super) fn string_end(bytes: &[u8], start: usize) -> usize {
     let mut at = plain_end(bytes, start + 1);
     while bytes.get(at) == Some(&b'\\') {
         at = plain_end(bytes, at + 2);

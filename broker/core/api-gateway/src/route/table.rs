@@ -3,7 +3,8 @@
 //! Invariants:
 //!
 //! * A message never selects `$connect`, `$disconnect`, `$mayJoin` or a notification, whatever it contains.
-//! * A message that selects no other route takes `$default`, if it exists.
+//! * A message that selects no other route takes `$default`, if it exists. But if the expression
+//!   exceeds its budget, the message takes no route, because it may be meant for another one.
 //!
 //! Where API Gateway's documentation leaves a choice:
 //!
@@ -22,7 +23,7 @@ use std::str::FromStr;
 
 use posthorn_types::connection::message::{Message, MessageKind};
 
-use crate::route::expression::{Expression, RequestBody};
+use crate::route::expression::{EvaluateError, Expression, RequestBody};
 
 /// The routes of a stage. `T` is the target of a route.
 #[derive(Debug, Clone)]
@@ -49,7 +50,7 @@ pub enum Selected<'a, T> {
         value: &'a T,
     },
     Default(&'a T),
-    /// No route matches, and there is no `$default`.
+    /// No route matches and there is no `$default`, or the expression has exceeded its budget.
     None,
 }
 
@@ -89,25 +90,34 @@ impl<T> RouteTable<T> {
         table
     }
 
+    /// Allocates nothing if the expression is static, or if it is a single variable that selects a
+    /// plain string.
     pub fn select(&self, message: &Message) -> Selected<'_, T> {
-        match self.named_by(message) {
-            Some((key, value)) => Selected::Route { key, value },
-            None => self.default.as_ref().map_or(Selected::None, Selected::Default),
+        if let Some(key) = self.expression.as_static() {
+            return self.with_key(key);
+        }
+        let Some(body) = text_of(message) else { return self.default_route() };
+        match self.expression.evaluate(&body) {
+            Ok(key) => self.with_key(&key),
+            Err(EvaluateError::NotJson | EvaluateError::TooLong) => self.default_route(),
+            Err(EvaluateError::TooMuchWork) => Selected::None,
         }
     }
 
-    /// The result of the selection expression, also if no route has it.
-    pub fn key_in(&self, message: &Message) -> Option<String> {
-        let body = RequestBody(str::from_utf8(&message.payload).ok()?);
-        let key = self.expression.evaluate(&body).ok()?;
-        (message.kind == MessageKind::Text && !key.is_empty()).then(|| key.to_string())
+    /// Tells operators why a message has no route. None if there is no more to say.
+    pub fn why_unrouted(&self, message: &Message) -> Option<String> {
+        match self.expression.evaluate(&text_of(message)?) {
+            Ok(key) if !key.is_empty() => Some(format!("the route key is `{key:.128}`")),
+            Err(error @ EvaluateError::TooMuchWork) => Some(error.to_string()),
+            Ok(_) | Err(EvaluateError::NotJson | EvaluateError::TooLong) => None,
+        }
     }
 
     /// Finds the route with this key.
     pub fn with_key(&self, key: &str) -> Selected<'_, T> {
         match self.routes.get_key_value(key) {
             Some((key, value)) => Selected::Route { key, value },
-            None => self.default.as_ref().map_or(Selected::None, Selected::Default),
+            None => self.default_route(),
         }
     }
 
@@ -139,20 +149,15 @@ impl<T> RouteTable<T> {
         self.notifications.get(key)
     }
 
-    /// Allocates nothing if the expression is static, or if it is a single variable that selects a
-    /// plain string.
-    fn named_by(&self, message: &Message) -> Option<(&RouteKey, &T)> {
-        if let Some(key) = self.expression.as_static() {
-            return self.routes.get_key_value(key);
-        }
-        match message.kind {
-            MessageKind::Text => {
-                let body = RequestBody(str::from_utf8(&message.payload).ok()?);
-                let key = self.expression.evaluate(&body).ok()?;
-                self.routes.get_key_value(&*key)
-            }
-            MessageKind::Binary => None,
-        }
+    fn default_route(&self) -> Selected<'_, T> {
+        self.default.as_ref().map_or(Selected::None, Selected::Default)
+    }
+}
+
+fn text_of(message: &Message) -> Option<RequestBody<'_>> {
+    match message.kind {
+        MessageKind::Text => str::from_utf8(&message.payload).ok().map(RequestBody),
+        MessageKind::Binary => None,
     }
 }
 

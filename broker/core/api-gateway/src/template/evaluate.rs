@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use crate::template::heap::{Heap, Outcome, Value};
 use crate::template::lists::place;
 use crate::template::numbers;
-use crate::template::ordered_map::OrderedMap;
+use crate::template::readings::Sharing;
 use crate::template::tree::{
     Expression, ExpressionKind, Node, Operator, Position, Reference, Step, Text,
 };
@@ -19,7 +19,10 @@ use crate::template::{Dialect, Limits, RenderError, RenderFault, Rendered, Sourc
 
 /// Maximum nesting of blocks and expressions: twice what the parser allows without operators.
 const DEPTH_MAX: u32 = 160;
-const STEP_WORK: usize = 4;
+/// For evaluating a node of the tree.
+const NODE_STEPS: usize = 15;
+/// For a name in the map of variables, whose nodes may be half empty.
+const NAME_BYTES: usize = 128;
 
 pub(super) struct Evaluator<'t> {
     heap: Heap,
@@ -50,9 +53,14 @@ enum Flow {
 type At<T> = Result<T, RenderError>;
 
 impl<'t> Evaluator<'t> {
-    pub fn new(source: &'t Source<'t>, dialect: Dialect, limits: Limits) -> Evaluator<'t> {
+    pub fn new(
+        source: &'t Source<'t>,
+        dialect: Dialect,
+        limits: Limits,
+        sharing: Sharing,
+    ) -> Evaluator<'t> {
         Evaluator {
-            heap: Heap::new(dialect, limits),
+            heap: Heap::new(dialect, limits, sharing),
             variables: Variables::new(source),
             named: BTreeMap::new(),
             loops: Vec::new(),
@@ -63,7 +71,11 @@ impl<'t> Evaluator<'t> {
         }
     }
 
-    pub fn render(mut self, nodes: &'t [Node]) -> At<Rendered> {
+    pub fn steps_left(&self) -> u64 {
+        self.heap.budget.steps()
+    }
+
+    pub fn render(&mut self, nodes: &'t [Node]) -> At<Rendered> {
         let (mut text, at) = (String::new(), Position { line: 1, column: 1 });
         self.block(&mut text, nodes, at)?;
         debug_assert!(self.depth == 0 && self.loops.is_empty(), "the nesting is miscounted");
@@ -109,14 +121,34 @@ impl<'t> Evaluator<'t> {
                 return self.foreach(out, *at, name, list, body);
             }
             Node::Define { name, body } => {
-                self.heap.pay_cells(1).map_err(|why| RenderError { at, why })?;
-                self.defined.push(body);
-                self.named.insert(Text::clone(name), Value::Block(self.defined.len() - 1));
+                self.define(name, body).map_err(|why| RenderError { at, why })?;
             }
             Node::Break => return Ok(Flow::Broken),
             Node::Stop => return Ok(Flow::Stopped),
         }
         Ok(Flow::Through)
+    }
+
+    fn define(&mut self, name: &Text, body: &'t [Node]) -> Outcome<()> {
+        self.heap.budget.push(&mut self.defined, body)?;
+        self.assign(name, Value::Block(self.defined.len() - 1))
+    }
+
+    fn assign(&mut self, name: &Text, value: Value) -> Outcome<()> {
+        self.heap.pay(NODE_STEPS)?;
+        self.heap.budget.pay_lookup(name, self.named.len())?;
+        if self.named.insert(Text::clone(name), value).is_none() {
+            self.heap.budget.hold(NAME_BYTES)?;
+        }
+        Ok(())
+    }
+
+    fn unassign(&mut self, name: &Text) -> Outcome<()> {
+        self.heap.budget.pay_lookup(name, self.named.len())?;
+        if self.named.remove(name).is_some() {
+            self.heap.budget.release(NAME_BYTES);
+        }
+        Ok(())
     }
 
     fn foreach(
@@ -132,13 +164,13 @@ impl<'t> Evaluator<'t> {
         let before = self.named.get(name).cloned();
         let length = items.len();
         let mut flow = Flow::Through;
-        for (index, item) in items.into_iter().enumerate() {
+        for (index, item) in items.iter().enumerate() {
             let iterations_max = self.limits.iterations_max;
             if index >= iterations_max as usize {
                 let why = RenderFault::TooManyIterations { iterations_max };
                 return Err(RenderError { at, why });
             }
-            self.named.insert(Text::clone(name), item);
+            self.assign(name, item.clone()).map_err(|why| RenderError { at, why })?;
             self.loops.push(Loop { index, has_next: index + 1 < length });
             flow = self.block(out, body, at)?;
             self.loops.pop();
@@ -146,10 +178,12 @@ impl<'t> Evaluator<'t> {
                 break;
             }
         }
+        self.heap.discard(items);
         match before {
-            Some(value) => self.named.insert(Text::clone(name), value),
-            None => self.named.remove(name),
-        };
+            Some(value) => self.assign(name, value),
+            None => self.unassign(name),
+        }
+        .map_err(|why| RenderError { at, why })?;
         Ok(if flow == Flow::Stopped { Flow::Stopped } else { Flow::Through })
     }
 
@@ -157,10 +191,7 @@ impl<'t> Evaluator<'t> {
     /// collection.
     fn items(&mut self, value: &Value) -> Outcome<Vec<Value>> {
         match value {
-            Value::List(id) => {
-                self.heap.pay_cells(self.heap.list(*id).items.len())?;
-                Ok(self.heap.list(*id).items.clone())
-            }
+            Value::List(id) => self.heap.copy_items(*id),
             Value::Map(id) => self.heap.values(*id),
             _ => Ok(Vec::new()),
         }
@@ -185,9 +216,7 @@ impl<'t> Evaluator<'t> {
     fn set(&mut self, target: &'t Reference, value: Value) -> At<()> {
         let at = target.at;
         let Some((last, before)) = target.steps.split_last() else {
-            self.heap.pay_cells(1).map_err(|why| RenderError { at, why })?;
-            self.named.insert(Text::clone(&target.name), value);
-            return Ok(());
+            return self.assign(&target.name, value).map_err(|why| RenderError { at, why });
         };
         let holder = self.value_at(target, before)?;
         let key = match last {
@@ -221,13 +250,16 @@ impl<'t> Evaluator<'t> {
                     self.index(&value, &index)
                 }
                 Step::Method(name, arguments) => {
-                    let mut values = Vec::with_capacity(arguments.len());
+                    let values = self.heap.items(arguments.len());
+                    let mut values = values.map_err(|why| RenderError { at, why })?;
                     for argument in arguments {
                         let value = self.expression(argument)?;
                         values.push(self.rendered(value, at)?);
                     }
                     value = self.rendered(value, at)?;
-                    self.call(&value, name, &values)
+                    let result = self.call(&value, name, &values);
+                    self.heap.discard(values);
+                    result
                 }
             }
             .map_err(|why| RenderError { at, why })?;
@@ -240,11 +272,12 @@ impl<'t> Evaluator<'t> {
         let Value::Block(index) = value else { return Ok(value) };
         let mut text = String::new();
         self.block(&mut text, self.defined[index], at)?;
-        Ok(Value::Text(text.into()))
+        self.heap.finish(text).map(Value::Text).map_err(|why| RenderError { at, why })
     }
 
     fn variable(&mut self, name: &Text) -> Outcome<Value> {
-        self.heap.pay(STEP_WORK)?;
+        self.heap.pay(NODE_STEPS)?;
+        self.heap.budget.pay_lookup(name, self.named.len())?;
         if let Some(value) = self.named.get(name) {
             return Ok(value.clone());
         }
@@ -261,9 +294,9 @@ impl<'t> Evaluator<'t> {
     }
 
     fn property(&mut self, value: &Value, name: &Text) -> Outcome<Value> {
-        self.heap.pay(STEP_WORK)?;
+        self.heap.pay(NODE_STEPS)?;
         match value {
-            Value::Map(id) => self.heap.get(*id, &Value::Text(Text::clone(name))),
+            Value::Map(id) => Ok(self.heap.member(*id, name)?.unwrap_or(Value::Null)),
             Value::Entry(id) => self.heap.call_entry(*id, name),
             Value::Input => self.variables.input_property(&mut self.heap, name),
             Value::Loop(depth) => Ok(self.loop_property(*depth, name)),
@@ -275,7 +308,7 @@ impl<'t> Evaluator<'t> {
     }
 
     fn index(&mut self, value: &Value, index: &Value) -> Outcome<Value> {
-        self.heap.pay(STEP_WORK)?;
+        self.heap.pay(NODE_STEPS)?;
         match (value, index) {
             (Value::Map(id), key) => self.heap.get(*id, key),
             (Value::List(id), Value::Integer(index)) => {
@@ -287,7 +320,7 @@ impl<'t> Evaluator<'t> {
     }
 
     fn call(&mut self, value: &Value, name: &Text, arguments: &[Value]) -> Outcome<Value> {
-        self.heap.pay(STEP_WORK)?;
+        self.heap.pay(NODE_STEPS)?;
         match value {
             Value::Text(text) => self.heap.call_text(text, name, arguments),
             Value::List(id) => self.heap.call_list(*id, name, arguments),
@@ -299,7 +332,12 @@ impl<'t> Evaluator<'t> {
             {
                 ("toString", []) => self.heap.print(value).map(Value::Text),
                 ("equals", [other]) => Ok(Value::Boolean(self.heap.equals(value, other, 0)?)),
-                _ => Ok(numbers::call(value, name, arguments).unwrap_or(Value::Null)),
+                _ => {
+                    if let [Value::Text(text)] = arguments {
+                        self.heap.pay(numbers::steps_to_parse(text))?;
+                    }
+                    Ok(numbers::call(value, name, arguments).unwrap_or(Value::Null))
+                }
             },
             Value::Null | Value::Entry(_) | Value::Loop(_) | Value::Block(_) => Ok(Value::Null),
         }
@@ -333,7 +371,7 @@ impl<'t> Evaluator<'t> {
             ExpressionKind::Interpolated(nodes) => {
                 let mut text = String::new();
                 self.block(&mut text, nodes, at)?;
-                Value::Text(text.into())
+                Value::Text(self.heap.finish(text).map_err(|why| RenderError { at, why })?)
             }
             ExpressionKind::Reference(reference) => self.reference(reference)?,
             ExpressionKind::List(items) => self.list(at, items)?,
@@ -359,21 +397,21 @@ impl<'t> Evaluator<'t> {
     }
 
     fn list(&mut self, at: Position, items: &'t [Expression]) -> At<Value> {
-        let mut values = Vec::with_capacity(items.len());
+        let mut values = self.heap.items(items.len()).map_err(|why| RenderError { at, why })?;
         for item in items {
             values.push(self.expression(item)?);
         }
-        self.heap.new_list(values, false).map_err(|why| RenderError { at, why })
+        self.heap.new_list(values).map_err(|why| RenderError { at, why })
     }
 
     fn map(&mut self, at: Position, entries: &'t [(Expression, Expression)]) -> At<Value> {
-        let mut map = OrderedMap::default();
+        let id = self.heap.new_map().map_err(|why| RenderError { at, why })?;
         for (key, value) in entries {
-            let (key, value) = (self.expression(key)?, self.expression(value)?);
-            let key = self.heap.print(&key).map_err(|why| RenderError { at, why })?;
-            map.insert(key, value);
+            let key = self.expression(key)?;
+            let value = self.expression(value)?;
+            self.heap.put(id, &key, &value).map_err(|why| RenderError { at, why })?;
         }
-        self.heap.new_map(map).map_err(|why| RenderError { at, why })
+        Ok(Value::Map(id))
     }
 
     /// Counts down if `last` is less than `first`. Null unless both are integers.
@@ -383,12 +421,12 @@ impl<'t> Evaluator<'t> {
         };
         let (low, high) = (*first.min(last), *first.max(last));
         let length = usize::try_from(high.saturating_sub(low)).unwrap_or(usize::MAX);
-        self.heap.pay_cells(length.saturating_add(1))?;
-        let mut items = (low..=high).map(Value::Integer).collect::<Vec<_>>();
+        let mut items = self.heap.items(length.saturating_add(1))?;
+        items.extend((low..=high).map(Value::Integer));
         if first > last {
             items.reverse();
         }
-        self.heap.new_list(items, false)
+        self.heap.new_list(items)
     }
 
     fn binary(
@@ -427,13 +465,16 @@ impl<'t> Evaluator<'t> {
                 let mut text = String::new();
                 self.heap.print_into(&mut text, left, 0)?;
                 self.heap.print_into(&mut text, right, 0)?;
-                self.heap.text(text)?
+                Value::Text(self.heap.finish(text)?)
             }
             Operator::Add
             | Operator::Subtract
             | Operator::Multiply
             | Operator::Divide
-            | Operator::Remainder => numbers::calculate(operator, left, right)?,
+            | Operator::Remainder => {
+                self.heap.pay(numbers::steps_to_calculate(operator, left, right))?;
+                numbers::calculate(operator, left, right)?
+            }
         })
     }
 
@@ -442,6 +483,6 @@ impl<'t> Evaluator<'t> {
             return Err(RenderFault::TooDeep);
         }
         self.depth += 1;
-        self.heap.pay(STEP_WORK)
+        self.heap.pay(NODE_STEPS)
     }
 }

@@ -1,7 +1,7 @@
 //! Finds what is certain to fail when a part of a template is rendered: a JSONPath that is not supported.
 
 use crate::template::RenderError;
-use crate::template::json::Path;
+use crate::template::json::parse_path;
 use crate::template::tree::{Expression, ExpressionKind, Node, Reference, Step};
 
 pub(super) fn in_block(block: &[Node]) -> Option<RenderError> {
@@ -22,7 +22,7 @@ fn in_reference(Reference { at, name, steps, .. }: &Reference) -> Option<RenderE
     if let ("input", Some(Step::Method(method, arguments))) = (&**name, steps.first())
         && let ("json" | "path", [argument]) = (&**method, &**arguments)
         && let Some(path) = constant(argument)
-        && let Err(why) = Path::parse(path)
+        && let Err(why) = parse_path(path)
     {
         return Some(RenderError { at: *at, why });
     }

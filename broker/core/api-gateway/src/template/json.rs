@@ -1,148 +1,211 @@
 //! Converts JSON text to values, and finds the values for `$input`.
+//!
+//! The body is indexed once, and the result of each path is kept. So a loop that reads the input
+//! costs in proportion to what it reads.
 
-use posthorn_types::json::{self, Kind, NotJson};
+use std::collections::BTreeMap;
 
-use crate::route::jsonpath::{JsonPath, PathError, Selection};
+use posthorn_types::json::{Kind, NotJson};
+
+use crate::route::document::{Document, NodeId, SCAN_STEPS};
+use crate::route::jsonpath::{JsonPath, PathError};
+use crate::route::reader::{Found, Reader};
 use crate::route::stringify::compact;
 use crate::template::RenderFault;
 use crate::template::heap::{Heap, Outcome, Value};
 use crate::template::numbers;
 use crate::template::ordered_map::OrderedMap;
+use crate::template::readings::ReadingId;
+use crate::template::tree::Text;
 
-/// Searching a body is this many times faster than creating values, so it is charged less.
-const BYTES_PER_WORK: usize = 16;
+const PATH_STEPS: usize = 300;
+const PATH_BYTE_STEPS: usize = 40;
+/// For keeping the result of a path.
+const RESULT_BYTES: usize = 160;
+/// How much of an invalid path an error contains.
+const PATH_SHOWN_BYTES_MAX: usize = 1024;
 
-impl Heap {
-    pub fn parse_json(&mut self, text: &str) -> Outcome<Value> {
-        self.pay(text.len())?;
-        let value = json::parse(text).map_err(|NotJson| RenderFault::NotJson)?;
-        self.of_json(value)
-    }
+/// The body of the message or of the response, as `$input` shows it.
+#[derive(Debug)]
+pub(super) struct Input<'a> {
+    reader: Reader<'a>,
+    text: Option<Value>,
+    /// The results of `$input.path`, by its argument.
+    values: BTreeMap<Text, (Value, ReadingId)>,
+    /// The results of `$input.json`.
+    texts: BTreeMap<Text, Value>,
+}
 
-    /// Recurses only as deep as JSON may be nested.
-    fn of_json(&mut self, value: json::Value<'_>) -> Outcome<Value> {
-        self.pay(value.raw().len())?;
-        match value.kind() {
-            Kind::Null => Ok(Value::Null),
-            Kind::Boolean => Ok(Value::Boolean(value.raw() == "true")),
-            // A number that is too large stays a string, as written.
-            Kind::Number => match numbers::parse(value.raw()) {
-                Some(number) => Ok(number),
-                None => self.text(value.raw()),
-            },
-            Kind::String => self.text(value.as_string().unwrap_or_default()),
-            Kind::Array => {
-                let mut items = Vec::new();
-                for element in value.elements() {
-                    self.pay_cells(1)?;
-                    items.push(self.of_json(element)?);
-                }
-                self.new_list(items, true)
-            }
-            Kind::Object => {
-                let mut map = OrderedMap::default();
-                for (name, member) in value.members() {
-                    self.pay_cells(1)?;
-                    map.insert(name.decode().into(), self.of_json(member)?);
-                }
-                self.new_map(map)
-            }
+enum Selected<'d, 'a> {
+    /// The body is not JSON, and the whole of it was requested.
+    Body,
+    Json(Found<'d, 'a>),
+}
+
+impl<'a> Input<'a> {
+    pub fn new(body: &'a str) -> Input<'a> {
+        Input {
+            reader: Reader::new(body),
+            text: None,
+            values: BTreeMap::new(),
+            texts: BTreeMap::new(),
         }
     }
 
-    /// The value at a path of a body. Null if there is none.
-    pub fn find(&mut self, body: &str, path: &str) -> Outcome<Value> {
-        match self.select(body, path)? {
-            Found::Text(text) => self.text(text),
-            Found::Missing => Ok(Value::Null),
-            Found::One(value) => self.of_json(value),
-            Found::Many(values) => {
-                let mut items = Vec::new();
-                for value in values {
-                    self.pay_cells(1)?;
-                    items.push(self.of_json(value)?);
-                }
-                self.new_list(items, true)
-            }
+    pub fn body(&mut self, heap: &mut Heap) -> Outcome<Value> {
+        match &self.text {
+            Some(text) => Ok(text.clone()),
+            None => Ok(self.text.insert(heap.text(self.reader.body())?).clone()),
         }
+    }
+
+    /// The value at a path. Null if there is none.
+    pub fn value_at(&mut self, heap: &mut Heap, path: Text) -> Outcome<Value> {
+        heap.budget.pay_lookup(&path, self.values.len())?;
+        if let Some((value, reading)) = self.values.get(&path)
+            && (!matches!(value, Value::List(_) | Value::Map(_)) || heap.readings.share(*reading))
+        {
+            return Ok(value.clone());
+        }
+        heap.budget.hold(RESULT_BYTES)?;
+        let reading = heap.readings.begin();
+        let value = match self.select(heap, &path)? {
+            Selected::Body => self.body(heap)?,
+            Selected::Json(Found::Missing) => Value::Null,
+            Selected::Json(Found::Scanned(value)) => heap.of_text(value.raw(), Some(reading))?,
+            Selected::Json(Found::One(document, id)) => {
+                heap.of_json(document, id, Some(reading))?
+            }
+            Selected::Json(Found::Many(document, ids)) => {
+                heap.list_of_json(document, ids.into_iter(), Some(reading))?
+            }
+        };
+        self.values.insert(path, (value.clone(), reading));
+        Ok(value)
     }
 
     /// The same as JSON text. An empty string if there is no value.
-    pub fn find_json(&mut self, body: &str, path: &str) -> Outcome<Value> {
-        match self.select(body, path)? {
-            Found::Text(text) => {
-                let mut quoted = String::new();
-                self.print_json(&mut quoted, &Value::Text(text.into()), 0)?;
-                self.text(quoted)
+    pub fn json_at(&mut self, heap: &mut Heap, path: Text) -> Outcome<Value> {
+        heap.budget.pay_lookup(&path, self.texts.len())?;
+        if let Some(text) = self.texts.get(&path) {
+            return Ok(text.clone());
+        }
+        heap.budget.hold(RESULT_BYTES)?;
+        let mut text = String::new();
+        match self.select(heap, &path)? {
+            Selected::Body => {
+                let body = self.body(heap)?;
+                heap.print_json(&mut text, &body, 0)?;
             }
-            Found::Missing => self.text("\"\""),
-            Found::One(value) => self.text(compact(value.raw())),
-            Found::Many(values) => {
-                let mut text = String::from("[");
-                for (index, value) in values.into_iter().enumerate() {
-                    self.append(&mut text, if index > 0 { "," } else { "" })?;
-                    self.append(&mut text, &compact(value.raw()))?;
+            Selected::Json(Found::Missing) => heap.append(&mut text, "\"\"")?,
+            Selected::Json(Found::Scanned(value)) => heap.append_compact(&mut text, value.raw())?,
+            Selected::Json(Found::One(document, id)) => {
+                heap.append_compact(&mut text, document.raw(id))?;
+            }
+            Selected::Json(Found::Many(document, ids)) => {
+                heap.append(&mut text, "[")?;
+                for (index, id) in ids.into_iter().enumerate() {
+                    heap.append(&mut text, if index > 0 { "," } else { "" })?;
+                    heap.append_compact(&mut text, document.raw(id))?;
                 }
-                self.append(&mut text, "]")?;
-                self.text(text)
+                heap.append(&mut text, "]")?;
             }
         }
+        let text = Value::Text(heap.finish(text)?);
+        self.texts.insert(path, text.clone());
+        Ok(text)
     }
 
-    fn select<'a>(&mut self, body: &'a str, path: &str) -> Outcome<Found<'a>> {
-        let path = Path::parse(path)?;
-        let passes = if path.is_indefinite() { json::DEPTH_MAX as usize } else { 1 };
-        self.pay(body.len().saturating_mul(passes) / BYTES_PER_WORK)?;
-        let selected = match &path {
-            Path::Whole => json::parse(body).map(Selection::One),
-            Path::Steps(path) => path.select(body),
-        };
-        Ok(match (selected, path) {
-            (Ok(Selection::Missing), _) => Found::Missing,
-            (Ok(Selection::One(value)), _) => Found::One(value),
-            (Ok(Selection::Many(values)), _) => {
-                self.pay_cells(values.len())?;
-                Found::Many(values)
-            }
+    fn select(&mut self, heap: &mut Heap, path: &str) -> Outcome<Selected<'_, 'a>> {
+        heap.pay(PATH_STEPS + path.len() * PATH_BYTE_STEPS)?;
+        let path = parse_path(path)?;
+        Ok(match self.reader.select(&path, &mut heap.budget)? {
+            Ok(found) => Selected::Json(found),
             // A body that is not JSON is a string, which contains no other values.
-            (Err(NotJson), Path::Whole) => Found::Text(body),
-            (Err(NotJson), Path::Steps(_)) => Found::Missing,
+            Err(NotJson) if path == JsonPath::whole() => Selected::Body,
+            Err(NotJson) => Selected::Json(Found::Missing),
         })
     }
 }
 
-enum Found<'a> {
-    Missing,
-    /// The body is not JSON, and the whole of it was requested.
-    Text(&'a str),
-    One(json::Value<'a>),
-    Many(Vec<json::Value<'a>>),
-}
-
-pub(super) enum Path {
-    /// `$`
-    Whole,
-    Steps(JsonPath),
-}
-
-impl Path {
-    /// A path begins with `$`. As in Jayway's implementation, `$.` may be omitted.
-    pub(super) fn parse(text: &str) -> Outcome<Path> {
-        let trimmed = text.trim();
-        let steps = match trimmed.strip_prefix('$') {
-            Some("") => return Ok(Path::Whole),
-            Some(steps) => JsonPath::parse(steps),
-            None if trimmed.starts_with(['.', '[']) => JsonPath::parse(trimmed),
-            None => JsonPath::parse(&format!(".{trimmed}")),
-        };
-        let fault = |PathError { at, why }| RenderFault::Path { path: text.into(), at, why };
-        steps.map(Path::Steps).map_err(fault)
+impl Heap {
+    pub fn parse_json(&mut self, text: &str) -> Outcome<Value> {
+        self.of_text(text, None)
     }
 
-    fn is_indefinite(&self) -> bool {
-        match self {
-            Path::Whole => false,
-            Path::Steps(path) => !path.is_definite(),
+    fn of_text(&mut self, text: &str, reading: Option<ReadingId>) -> Outcome<Value> {
+        let document = Document::parse(text, &mut self.budget)?;
+        let document = document.map_err(|NotJson| RenderFault::NotJson)?;
+        let value = self.of_json(&document, document.root(), reading)?;
+        self.budget.release(document.bytes());
+        Ok(value)
+    }
+
+    /// Recurses only as deep as JSON may be nested.
+    fn of_json(
+        &mut self,
+        document: &Document<'_>,
+        id: NodeId,
+        reading: Option<ReadingId>,
+    ) -> Outcome<Value> {
+        self.pay(20)?;
+        let raw = document.raw(id);
+        match document.kind(id) {
+            Kind::Null => Ok(Value::Null),
+            Kind::Boolean => Ok(Value::Boolean(raw == "true")),
+            // A number that is too large stays a string, as written.
+            Kind::Number => {
+                self.pay(numbers::steps_to_parse(raw))?;
+                numbers::parse(raw).map_or_else(|| self.text(raw), Ok)
+            }
+            Kind::String => {
+                self.pay(20 + raw.len() * if raw.contains('\\') { 10 } else { 1 })?;
+                self.text(document.value(id).as_string().unwrap_or_default())
+            }
+            Kind::Array => self.list_of_json(document, document.children(id), reading),
+            Kind::Object => {
+                let members = document.children(id);
+                let mut map = OrderedMap::with_capacity(members.len(), &mut self.budget)?;
+                for member in members {
+                    let name = self.string(&document.name(member))?;
+                    self.pay(name.len())?;
+                    let value = self.of_json(document, member, reading)?;
+                    map.insert(name, value, &mut self.budget)?;
+                }
+                self.add_map(map, reading).map(Value::Map)
+            }
         }
     }
+
+    fn list_of_json(
+        &mut self,
+        document: &Document<'_>,
+        ids: impl ExactSizeIterator<Item = NodeId>,
+        reading: Option<ReadingId>,
+    ) -> Outcome<Value> {
+        let mut items = self.items(ids.len())?;
+        for id in ids {
+            items.push(self.of_json(document, id, reading)?);
+        }
+        self.new_json_list(items, reading)
+    }
+
+    fn append_compact(&mut self, text: &mut String, json: &str) -> Outcome<()> {
+        self.pay(20 + json.len() * SCAN_STEPS)?;
+        self.append(text, &compact(json))
+    }
+}
+
+/// A path begins with `$`. As in Jayway's implementation, `$.` may be omitted.
+pub(super) fn parse_path(text: &str) -> Outcome<JsonPath> {
+    let trimmed = text.trim();
+    let steps = match trimmed.strip_prefix('$') {
+        Some("") => return Ok(JsonPath::whole()),
+        Some(steps) => JsonPath::parse(steps),
+        None if trimmed.starts_with(['.', '[']) => JsonPath::parse(trimmed),
+        None => JsonPath::parse(&format!(".{trimmed}")),
+    };
+    let shown = &text[..text.floor_char_boundary(PATH_SHOWN_BYTES_MAX)];
+    let fault = |PathError { at, why }| RenderFault::Path { path: shown.into(), at, why };
+    steps.map_err(fault)
 }

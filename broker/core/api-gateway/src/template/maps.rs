@@ -9,18 +9,17 @@ use crate::template::tree::Text;
 impl Heap {
     /// Null if there is no such method with such arguments.
     pub fn call_map(&mut self, id: MapId, name: &str, arguments: &[Value]) -> Outcome<Value> {
-        self.pay(1)?;
         match (name, arguments) {
             ("size", []) => Ok(Value::Integer(self.map(id).len() as i128)),
             ("isEmpty", []) => Ok(Value::Boolean(self.map(id).len() == 0)),
             ("get", [key]) => self.get(id, key),
             ("getOrDefault", [key, default]) => {
                 let key = self.print(key)?;
-                Ok(self.map(id).get(&key).unwrap_or(default).clone())
+                Ok(self.member(id, &key)?.unwrap_or_else(|| default.clone()))
             }
             ("containsKey", [key]) => {
                 let key = self.print(key)?;
-                Ok(Value::Boolean(self.map(id).get(&key).is_some()))
+                Ok(Value::Boolean(self.member(id, &key)?.is_some()))
             }
             ("containsValue", [value]) => self.contains_value(id, value),
             ("put", [key, value]) => self.put(id, key, value),
@@ -29,19 +28,19 @@ impl Heap {
                 present => Ok(present),
             },
             ("putAll", [Value::Map(other)]) => {
-                self.pay_cells(self.map(*other).len())?;
-                let entries = self.map(*other).iter().cloned().collect::<Vec<_>>();
-                for (key, value) in entries {
-                    self.map_mut(id).insert(key, value);
+                for place in 0..self.map(*other).len() {
+                    let (key, value) = self.member_at(*other, place)?;
+                    self.insert(id, key, value)?;
                 }
                 Ok(Value::Null)
             }
             ("remove", [key]) => {
                 let key = self.print(key)?;
-                Ok(self.map_mut(id).remove(&key).unwrap_or(Value::Null))
+                let (map, budget) = self.map_mut(id)?;
+                Ok(map.remove(&key, budget)?.unwrap_or(Value::Null))
             }
             ("clear", []) => {
-                self.map_mut(id).clear();
+                self.map_mut(id)?.0.clear();
                 Ok(Value::Null)
             }
             ("keySet" | "values" | "entrySet", []) => self.view(id, name),
@@ -63,19 +62,24 @@ impl Heap {
 
     pub fn get(&mut self, id: MapId, key: &Value) -> Outcome<Value> {
         let key = self.print(key)?;
-        Ok(self.map(id).get(&key).cloned().unwrap_or(Value::Null))
+        Ok(self.member(id, &key)?.unwrap_or(Value::Null))
     }
 
     /// Returns the previous value of the key.
     pub fn put(&mut self, id: MapId, key: &Value, value: &Value) -> Outcome<Value> {
-        self.pay_cells(1)?;
         let key = self.print(key)?;
-        Ok(self.map_mut(id).insert(key, value.clone()).unwrap_or(Value::Null))
+        self.insert(id, key, value.clone())
+    }
+
+    pub fn insert(&mut self, id: MapId, key: Text, value: Value) -> Outcome<Value> {
+        self.pay(30)?;
+        let (map, budget) = self.map_mut(id)?;
+        Ok(map.insert(key, value, budget)?.unwrap_or(Value::Null))
     }
 
     fn contains_value(&mut self, id: MapId, value: &Value) -> Outcome<Value> {
-        let values = self.values(id)?;
-        for other in values {
+        for place in 0..self.map(id).len() {
+            let (_, other) = self.member_at(id, place)?;
             if self.equals(&other, value, 0)? {
                 return Ok(Value::Boolean(true));
             }
@@ -84,21 +88,21 @@ impl Heap {
     }
 
     pub fn values(&mut self, id: MapId) -> Outcome<Vec<Value>> {
-        self.pay_cells(self.map(id).len())?;
-        Ok(self.map(id).iter().map(|(_, value)| value.clone()).collect())
+        let mut items = self.items(self.map(id).len())?;
+        items.extend(self.map(id).entries().iter().map(|(_, value)| value.clone()));
+        Ok(items)
     }
 
     fn view(&mut self, id: MapId, name: &str) -> Outcome<Value> {
-        self.pay_cells(self.map(id).len())?;
-        let entries = self.map(id).iter().cloned().collect::<Vec<_>>();
-        let mut items = Vec::with_capacity(entries.len());
-        for (key, value) in entries {
+        let mut items = self.items(self.map(id).len())?;
+        for place in 0..self.map(id).len() {
+            let (key, value) = self.member_at(id, place)?;
             items.push(match name {
                 "keySet" => Value::Text(key),
                 "values" => value,
                 _ => self.new_entry(key, value)?,
             });
         }
-        self.new_list(items, false)
+        self.new_list(items)
     }
 }

@@ -13,8 +13,8 @@
 //! * No template can panic, run forever or use unlimited memory: see [`Limits`].
 //! * Rendering has no side effects and depends only on its arguments.
 //!
-//! Checked by `no_template_panics_or_runs_without_bound` and
-//! `no_statement_panics_or_runs_without_bound`.
+//! Checked by `no_template_panics_or_runs_without_bound`,
+//! `no_statement_panics_or_runs_without_bound` and `no_template_costs_more_than_its_budget`.
 //!
 //! Not supported: `#parse`, `#include`, `#evaluate` and macros, which API Gateway also leaves in
 //! the text unchanged; lookaround and backreferences in regular expressions, which could take
@@ -30,7 +30,8 @@ mod numbers;
 mod ordered_map;
 mod parse;
 mod parse_expression;
-pub(crate) mod regexes;
+mod readings;
+mod strings;
 mod texts;
 mod to_string;
 mod tree;
@@ -42,8 +43,11 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use crate::budget::{Budget, OverBudget};
 use crate::event::fields::Fields;
 use crate::route::jsonpath::PathFault;
+use crate::template::evaluate::Evaluator;
+use crate::template::readings::Sharing;
 pub use crate::template::tree::Position;
 
 /// API Gateway's limit.
@@ -98,9 +102,8 @@ pub struct Limits {
     pub output_bytes_max: usize,
     /// Maximum number of iterations of one `#foreach`.
     pub iterations_max: u32,
-    /// Maximum work. One unit is a step or about one byte of memory, so this bounds time and
-    /// memory.
-    pub work_max: u64,
+    /// Limits time and memory.
+    pub budget: Budget,
 }
 
 /// Why a text is not a valid template, and where.
@@ -167,11 +170,20 @@ pub enum RenderFault {
     Context,
     #[error("cannot assign a value to this reference")]
     NotAssignable,
+    /// No caller gets this: it makes rendering begin again.
+    #[error("a result of `$input.path` that is shared has changed")]
+    SharedInput,
+}
+
+impl From<OverBudget> for RenderFault {
+    fn from(OverBudget: OverBudget) -> RenderFault {
+        RenderFault::TooMuchWork
+    }
 }
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { output_bytes_max: 1 << 20, iterations_max: 1000, work_max: 1 << 24 }
+        Limits { output_bytes_max: 1 << 20, iterations_max: 1000, budget: Budget::for_mapping(0) }
     }
 }
 
@@ -195,6 +207,36 @@ impl Template {
         dialect: Dialect,
         limits: Limits,
     ) -> Result<Rendered, RenderError> {
-        evaluate::Evaluator::new(source, dialect, limits).render(&self.nodes)
+        self.render_spending(source, dialect, &mut { limits })
+    }
+
+    /// Renders like API Gateway, and takes its steps from the budget.
+    pub(crate) fn render_within(
+        &self,
+        source: &Source<'_>,
+        budget: &mut Budget,
+    ) -> Result<Rendered, RenderError> {
+        let mut limits = Limits { budget: *budget, ..Limits::default() };
+        let rendered = self.render_spending(source, Dialect::ApiGateway, &mut limits);
+        *budget = limits.budget;
+        rendered
+    }
+
+    fn render_spending(
+        &self,
+        source: &Source<'_>,
+        dialect: Dialect,
+        limits: &mut Limits,
+    ) -> Result<Rendered, RenderError> {
+        let mut render = |sharing| {
+            let mut evaluator = Evaluator::new(source, dialect, *limits, sharing);
+            let rendered = evaluator.render(&self.nodes);
+            limits.budget = Budget::new(evaluator.steps_left(), limits.budget.bytes());
+            rendered
+        };
+        match render(Sharing::Results) {
+            Err(RenderError { why: RenderFault::SharedInput, .. }) => render(Sharing::Nothing),
+            rendered => rendered,
+        }
     }
 }

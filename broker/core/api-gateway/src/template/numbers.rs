@@ -33,6 +33,18 @@ pub(super) fn calculate(operator: Operator, left: &Value, right: &Value) -> Outc
     })
 }
 
+pub(super) fn steps_to_calculate(operator: Operator, left: &Value, right: &Value) -> usize {
+    match (operator, left, right) {
+        (Operator::Divide | Operator::Remainder, Value::Integer(_), Value::Integer(_)) => 40,
+        // The remainder of decimals takes a round for each bit of their quotient.
+        (Operator::Remainder, ..) => {
+            let exponent = |value| decimal(value).map_or(0, |number| number.abs().to_bits() >> 52);
+            40 + 8 * exponent(left).saturating_sub(exponent(right)) as usize
+        }
+        _ => 10,
+    }
+}
+
 fn calculate_integer(operator: Operator, left: i128, right: i128) -> Outcome<Value> {
     let result = match operator {
         Operator::Add => left.checked_add(right),
@@ -67,6 +79,12 @@ pub(super) fn decimal_text(number: f64) -> String {
     let text = format!("{number:e}");
     let (mantissa, exponent) = text.split_once('e').unwrap_or((&text, "0"));
     format!("{}E{exponent}", with_point(mantissa))
+}
+
+/// Rounding more digits than a double has can need arithmetic on hundreds of digits.
+pub(super) fn steps_to_parse(text: &str) -> usize {
+    let is_exact = text.len() < 20 || !text.contains(['.', 'e', 'E']) && text.len() < 39;
+    10 * text.len() + if is_exact { 0 } else { 2000 }
 }
 
 /// Parses a number like Java's `parseInt` and `parseDouble`. None if it is invalid.

@@ -2,23 +2,26 @@
 //!
 //! Positions are counted in UTF-16 units, as in Java.
 
-use regex::{Captures, Regex};
-
+use crate::pattern::{Extent, Groups, Search};
 use crate::template::RenderFault;
 use crate::template::heap::{Heap, Outcome, Value};
 use crate::template::tree::Text;
 
+/// No pattern is long enough for more named groups.
+const GROUPS_MAX: usize = 255;
+
 impl Heap {
     /// Null if there is no such method with such arguments.
     pub fn call_text(&mut self, text: &Text, name: &str, arguments: &[Value]) -> Outcome<Value> {
-        // Every method reads the whole text at most a few times.
-        self.pay(text.len())?;
+        self.pay(steps_to_read(text, name))?;
+        for argument in arguments {
+            if let Value::Text(other) = argument {
+                self.pay(steps_to_read(other, name).max(other.len()))?;
+            }
+        }
         match arguments {
             [] => self.call_text_alone(text, name),
-            [Value::Text(other)] => {
-                self.pay(other.len())?;
-                self.call_text_with_text(text, name, other)
-            }
+            [Value::Text(other)] => self.call_text_with_text(text, name, other),
             [Value::Text(first), Value::Text(second)] => {
                 self.call_text_with_texts(text, name, first, second)
             }
@@ -66,7 +69,7 @@ impl Heap {
             "endsWith" => Value::Boolean(text.ends_with(&**other)),
             "equals" => Value::Boolean(text == other),
             "equalsIgnoreCase" => {
-                self.pay_text(text.len() + other.len())?;
+                self.check_length(text.len() + other.len())?;
                 Value::Boolean(text.to_lowercase() == other.to_lowercase())
             }
             "compareTo" => Value::Integer(text.encode_utf16().cmp(other.encode_utf16()) as i128),
@@ -75,13 +78,12 @@ impl Heap {
                 Value::Integer(text.rfind(&**other).map_or(-1, |at| units(&text[..at])))
             }
             "concat" => {
-                self.pay_text(text.len() + other.len())?;
-                Value::Text([&**text, &**other].concat().into())
+                self.check_length(text.len() + other.len())?;
+                self.text([&**text, &**other].concat())?
             }
             "matches" => {
-                self.pay(other.len())?;
-                let pattern = self.whole_pattern(other)?;
-                Value::Boolean(pattern.is_match(text))
+                let pattern = self.pattern(other, Extent::WholeText)?;
+                Value::Boolean(pattern.is_match_within(text, &mut self.budget)?)
             }
             "split" => self.split(text, other, 0)?,
             _ => Value::Null,
@@ -96,40 +98,46 @@ impl Heap {
         second: &Text,
     ) -> Outcome<Value> {
         match name {
-            "replace" => {
-                let count = text.matches(&**first).count();
-                self.pay_text(text.len().saturating_add(count.saturating_mul(second.len())))?;
-                self.text(text.replace(&**first, second))
-            }
+            "replace" => self.replace_text(text, first, second),
             "replaceAll" => self.replace(text, first, second, usize::MAX),
             "replaceFirst" => self.replace(text, first, second, 1),
             _ => Ok(Value::Null),
         }
     }
 
-    fn whole_pattern(&mut self, text: &str) -> Outcome<Regex> {
-        // Checked alone first: in parentheses, an invalid expression may become valid.
-        self.pattern(text)?;
-        self.pattern(&crate::template::regexes::whole(text))
-    }
-
-    fn replace(&mut self, text: &str, with: &str, by: &str, count: usize) -> Outcome<Value> {
-        let pattern = self.pattern(with)?;
+    fn replace_text(&mut self, text: &str, old: &str, new: &str) -> Outcome<Value> {
         let mut replaced = String::new();
         let mut copied = 0;
-        for captures in pattern.captures_iter(text).take(count) {
-            let Some(all) = captures.get(0) else { break };
-            self.append(&mut replaced, &text[copied..all.start()])?;
-            self.expand(&mut replaced, &captures, by)?;
-            copied = all.end();
+        for (at, _) in text.match_indices(old) {
+            self.append(&mut replaced, &text[copied..at])?;
+            self.append(&mut replaced, new)?;
+            copied = at + old.len();
         }
         self.append(&mut replaced, &text[copied..])?;
-        self.text(replaced)
+        self.finish(replaced).map(Value::Text)
+    }
+
+    fn replace(&mut self, text: &str, with: &Text, by: &str, count: usize) -> Outcome<Value> {
+        let pattern = self.pattern(with, Extent::Anywhere)?;
+        let groups = if by.contains('$') { Groups::Capture } else { Groups::Skip };
+        let mut search = pattern.search(text, groups);
+        let mut replaced = String::new();
+        let mut copied = 0;
+        for _ in 0..count {
+            let Some(found) = search.next(&mut self.budget)? else { break };
+            self.append(&mut replaced, &text[copied..found.start])?;
+            self.expand(&mut replaced, &search, by)?;
+            copied = found.end;
+        }
+        search.end(&mut self.budget);
+        self.append(&mut replaced, &text[copied..])?;
+        self.finish(replaced).map(Value::Text)
     }
 
     /// In Java's replacements, `$1` and `${name}` are groups, and a backslash escapes the next
     /// character.
-    fn expand(&mut self, out: &mut String, captures: &Captures<'_>, by: &str) -> Outcome<()> {
+    fn expand(&mut self, out: &mut String, search: &Search<'_>, by: &str) -> Outcome<()> {
+        self.pay(by.len() * 4)?;
         let mut rest = by;
         while let Some(at) = rest.find(['$', '\\']) {
             self.append(out, &rest[..at])?;
@@ -140,12 +148,12 @@ impl Heap {
                 (Some(&rest[..length]), length)
             } else if let Some(named) = rest.strip_prefix('{') {
                 let length = named.find('}').unwrap_or(named.len());
-                let group = captures.name(&named[..length]).map(|group| group.as_str());
-                (group, (length + 2).min(rest.len()))
+                self.budget.pay_lookup(&named[..length], GROUPS_MAX)?;
+                (search.group_named(&named[..length]), (length + 2).min(rest.len()))
             } else {
                 let length = usize::from(rest.starts_with(|c: char| c.is_ascii_digit()));
                 let number = rest[..length].parse().unwrap_or(usize::MAX);
-                (captures.get(number).map(|group| group.as_str()), length)
+                (search.group(number), length)
             };
             self.append(out, group.unwrap_or_default())?;
             rest = &rest[length..];
@@ -155,31 +163,32 @@ impl Heap {
 
     /// Splits like Java: the limit 0 drops empty strings at the end, and an empty match has no
     /// empty string before it.
-    fn split(&mut self, text: &str, with: &str, limit: i128) -> Outcome<Value> {
-        let pattern = self.pattern(with)?;
+    fn split(&mut self, text: &str, with: &Text, limit: i128) -> Outcome<Value> {
+        let pattern = self.pattern(with, Extent::Anywhere)?;
         let parts_max = usize::try_from(limit).ok().filter(|max| *max > 0).unwrap_or(usize::MAX);
+        let mut search = pattern.search(text, Groups::Skip);
         let mut parts = Vec::new();
         let mut from = 0;
-        for found in pattern.find_iter(text) {
-            if parts.len() + 1 >= parts_max {
-                break;
-            }
-            if found.end() == 0 || (found.is_empty() && found.start() == text.len()) {
+        while parts.len() + 1 < parts_max
+            && let Some(found) = search.next(&mut self.budget)?
+        {
+            if found.end == 0 || (found.is_empty() && found.start == text.len()) {
                 continue;
             }
-            self.pay_cells(1)?;
-            parts.push(&text[from..found.start()]);
-            from = found.end();
+            self.budget.push(&mut parts, &text[from..found.start])?;
+            from = found.end;
         }
-        parts.push(&text[from..]);
+        search.end(&mut self.budget);
+        self.budget.push(&mut parts, &text[from..])?;
         while limit == 0 && parts.len() > 1 && parts.last().is_some_and(|part| part.is_empty()) {
             parts.pop();
         }
-        let mut items = Vec::new();
-        for part in parts {
+        let mut items = self.items(parts.len())?;
+        for part in &parts {
             items.push(self.text(part)?);
         }
-        self.new_list(items, false)
+        self.budget.release(parts.capacity() * size_of::<&str>());
+        self.new_list(items)
     }
 
     fn slice(&mut self, text: &str, from: i128, to: i128) -> Outcome<Value> {
@@ -203,9 +212,28 @@ impl Heap {
         let length = text.len();
         let out_of_range = RenderFault::OutOfRange { index: count, length };
         let count = usize::try_from(count).map_err(|_| out_of_range)?;
-        self.pay_text(length.saturating_mul(count))?;
+        self.check_length(length.saturating_mul(count))?;
+        self.pay(100 + length * count / 4)?;
         self.text(if length == 0 { String::new() } else { text.repeat(count) })
     }
+}
+
+/// What a method may take to read its text or an argument. A pattern pays for its own search.
+fn steps_to_read(text: &str, method: &str) -> usize {
+    // For 16 bytes of ASCII, and of other text.
+    let (ascii, other) = match method {
+        "isEmpty" | "toString" | "intern" | "matches" | "replaceAll" | "replaceFirst" | "split" => {
+            return 30;
+        }
+        "equals" | "endsWith" | "concat" | "repeat" => return 30 + text.len() / 8,
+        "length" => (1, 48),
+        "charAt" | "substring" => (2, 160),
+        "toLowerCase" | "toUpperCase" | "equalsIgnoreCase" => (16, 400),
+        "indexOf" | "lastIndexOf" | "compareTo" => (80, 96),
+        "strip" | "isBlank" => return 30 + 12 * (text.len() - text.trim().len()) + text.len() / 4,
+        _ => (40, 40),
+    };
+    30 + text.len() * if text.is_ascii() { ascii } else { other } / 16
 }
 
 fn units(text: &str) -> i128 {

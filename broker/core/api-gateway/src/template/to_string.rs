@@ -14,6 +14,10 @@ use crate::template::heap::{DEPTH_MAX, Heap, ListId, Outcome, Value};
 use crate::template::numbers::decimal_text;
 use crate::template::tree::Text;
 
+const PART_BYTES: usize = 16 * 1024;
+const INTEGER_STEPS: usize = 60;
+const DECIMAL_STEPS: usize = 400;
+
 impl Heap {
     pub fn print(&mut self, value: &Value) -> Outcome<Text> {
         if let Value::Text(text) = value {
@@ -21,7 +25,7 @@ impl Heap {
         }
         let mut text = String::new();
         self.print_into(&mut text, value, 0)?;
-        Ok(text.into())
+        self.finish(text)
     }
 
     pub fn print_into(&mut self, out: &mut String, value: &Value, depth: u32) -> Outcome<()> {
@@ -32,17 +36,22 @@ impl Heap {
             Value::Null if depth == 0 => Ok(()),
             Value::Null => self.append(out, "null"),
             Value::Boolean(value) => self.append(out, if *value { "true" } else { "false" }),
-            Value::Integer(number) => self.append(out, &number.to_string()),
-            Value::Decimal(number) => self.append(out, &decimal_text(*number)),
+            Value::Integer(number) => {
+                self.pay(INTEGER_STEPS)?;
+                self.append(out, &number.to_string())
+            }
+            Value::Decimal(number) => {
+                self.pay(DECIMAL_STEPS)?;
+                self.append(out, &decimal_text(*number))
+            }
             Value::Text(text) => self.append(out, text),
             Value::List(id) if self.list(*id).is_json => self.print_json(out, value, depth),
             Value::List(id) => self
                 .separated(out, *id, ", ", |heap, out, item| heap.print_into(out, item, depth + 1)),
             Value::Map(id) => {
                 self.append(out, "{")?;
-                self.pay_cells(self.map(*id).len())?;
-                let entries = self.map(*id).iter().cloned().collect::<Vec<_>>();
-                for (index, (key, value)) in entries.iter().enumerate() {
+                for index in 0..self.map(*id).len() {
+                    let (key, value) = &self.member_at(*id, index)?;
                     self.append(out, if index > 0 { ", " } else { "" })?;
                     self.append(out, key)?;
                     self.append(out, "=")?;
@@ -75,9 +84,8 @@ impl Heap {
                 .separated(out, *id, ",", |heap, out, item| heap.print_json(out, item, depth + 1)),
             Value::Map(id) => {
                 self.append(out, "{")?;
-                self.pay_cells(self.map(*id).len())?;
-                let entries = self.map(*id).iter().cloned().collect::<Vec<_>>();
-                for (index, (key, value)) in entries.iter().enumerate() {
+                for index in 0..self.map(*id).len() {
+                    let (key, value) = &self.member_at(*id, index)?;
                     self.append(out, if index > 0 { "," } else { "" })?;
                     self.append_quoted(out, key)?;
                     self.append(out, ":")?;
@@ -97,9 +105,33 @@ impl Heap {
     }
 
     fn append_quoted(&mut self, out: &mut String, text: &str) -> Outcome<()> {
-        self.pay_text(text.len())?;
-        let quoted = serde_json::Value::from(text).to_string();
-        self.append(out, &quoted)
+        self.append(out, "\"")?;
+        self.append_converted(out, text, 5, |part| {
+            let mut quoted = serde_json::Value::from(part).to_string();
+            quoted.pop();
+            quoted.remove(0);
+            quoted
+        })?;
+        self.append(out, "\"")
+    }
+
+    /// Converts a text in parts, because the result can be several times as long as a string may
+    /// be. `steps` is the charge for each byte of the result.
+    pub fn append_converted(
+        &mut self,
+        out: &mut String,
+        mut text: &str,
+        steps: usize,
+        convert: impl Fn(&str) -> String,
+    ) -> Outcome<()> {
+        while !text.is_empty() {
+            let (part, rest) = text.split_at(text.floor_char_boundary(PART_BYTES));
+            let converted = convert(part);
+            self.pay(100 + converted.len() * steps)?;
+            self.append(out, &converted)?;
+            text = rest;
+        }
+        Ok(())
     }
 
     /// Prints the items of a list in square brackets.
@@ -113,6 +145,7 @@ impl Heap {
         self.append(out, "[")?;
         for index in 0..self.list(list).items.len() {
             self.append(out, if index > 0 { separator } else { "" })?;
+            self.pay(15)?;
             let item = self.list(list).items[index].clone();
             print(self, out, &item)?;
         }

@@ -12,20 +12,31 @@ impl Heap {
     pub fn call_utilities(&mut self, name: &str, arguments: &[Value]) -> Outcome<Value> {
         let [argument] = arguments else { return Ok(Value::Null) };
         let text = self.print(argument)?;
-        // The result is up to six times as long.
-        self.pay_text(text.len())?;
         match name {
-            "escapeJavaScript" => self.text(escape_java_script(&text)),
+            "escapeJavaScript" => self.converted(&text, escape_java_script),
             "parseJson" => self.parse_json(&text),
-            "urlEncode" => self.text(url_encode(&text)),
-            "urlDecode" => self.text(decode(&text)),
-            "base64Encode" => self.text(STANDARD.encode(&*text)),
+            "urlEncode" => self.converted(&text, url_encode),
+            "urlDecode" => {
+                self.pay(100 + text.len() * 10)?;
+                self.text(decode(&text))
+            }
+            "base64Encode" => {
+                self.pay(50 + text.len() * 2)?;
+                self.text(STANDARD.encode(&*text))
+            }
             "base64Decode" => {
+                self.pay(50 + text.len() * 8)?;
                 let bytes = STANDARD.decode(&*text).map_err(|_| RenderFault::NotBase64)?;
                 self.text(String::from_utf8_lossy(&bytes))
             }
             _ => Ok(Value::Null),
         }
+    }
+
+    fn converted(&mut self, text: &str, convert: fn(&str) -> String) -> Outcome<Value> {
+        let mut converted = String::new();
+        self.append_converted(&mut converted, text, 4, convert)?;
+        self.finish(converted).map(Value::Text)
     }
 }
 
@@ -45,7 +56,10 @@ fn escape_java_script(text: &str) -> String {
             _ => {
                 let mut units = [0; 2];
                 for unit in character.encode_utf16(&mut units) {
-                    escaped.push_str(&format!("\\u{unit:04X}"));
+                    escaped.push_str("\\u");
+                    unit.to_be_bytes()
+                        .into_iter()
+                        .for_each(|byte| push_hexadecimal(&mut escaped, byte));
                 }
             }
         }
@@ -61,8 +75,17 @@ fn url_encode(text: &str) -> String {
             b' ' => encoded.push('+'),
             b'.' | b'-' | b'*' | b'_' => encoded.push(char::from(byte)),
             byte if byte.is_ascii_alphanumeric() => encoded.push(char::from(byte)),
-            byte => encoded.push_str(&format!("%{byte:02X}")),
+            byte => {
+                encoded.push('%');
+                push_hexadecimal(&mut encoded, byte);
+            }
         }
     }
     encoded
+}
+
+fn push_hexadecimal(text: &mut String, byte: u8) {
+    for digit in [byte >> 4, byte & 15] {
+        text.push(char::from(b"0123456789ABCDEF"[usize::from(digit)]));
+    }
 }

@@ -2,8 +2,7 @@
 
 use crate::event::fields::Fields;
 use crate::template::heap::{Heap, MapId, Outcome, Value};
-use crate::template::ordered_map::OrderedMap;
-use crate::template::tree::Text;
+use crate::template::json::Input;
 use crate::template::{RenderFault, Source};
 
 /// The parts of `$context.requestOverride`, which a template may set.
@@ -15,6 +14,7 @@ const EMPTY_BODY: &str = "{}";
 #[derive(Debug)]
 pub(super) struct Variables<'a> {
     source: &'a Source<'a>,
+    input: Input<'a>,
     context: Option<Value>,
     /// `$context.requestOverride`, once there is a context.
     overrides: Option<MapId>,
@@ -26,6 +26,7 @@ impl<'a> Variables<'a> {
     pub fn new(source: &'a Source<'a>) -> Variables<'a> {
         Variables {
             source,
+            input: Input::new(if source.body.is_empty() { EMPTY_BODY } else { source.body }),
             context: None,
             overrides: None,
             stage_variables: None,
@@ -53,45 +54,43 @@ impl<'a> Variables<'a> {
             other => other,
         })?;
         let Value::Map(id) = context else { return Err(RenderFault::Context) };
-        let mut map = OrderedMap::default();
+        let overrides = heap.new_map()?;
         for kind in OVERRIDES {
-            map.insert(kind.into(), heap.new_map(OrderedMap::default())?);
+            let parameters = heap.new_map()?;
+            heap.insert(overrides, kind.into(), Value::Map(parameters))?;
         }
-        let overrides = heap.new_map(map)?;
-        if let Value::Map(id) = overrides {
-            self.overrides = Some(id);
-        }
-        heap.map_mut(id).insert("requestOverride".into(), overrides);
+        heap.insert(id, "requestOverride".into(), Value::Map(overrides))?;
+        self.overrides = Some(overrides);
         Ok(self.context.insert(context).clone())
     }
 
     /// The overrides of this kind that the template has set.
     pub fn overrides(&self, heap: &mut Heap, kind: &str) -> Outcome<Vec<(String, String)>> {
-        let overrides = self.overrides.and_then(|id| heap.map(id).get(kind).cloned());
-        let Some(Value::Map(id)) = overrides else { return Ok(Vec::new()) };
-        heap.pay_cells(heap.map(id).len())?;
-        let entries: Vec<_> = heap.map(id).iter().cloned().collect();
-        let print =
-            |(name, value): (Text, Value)| Ok((name.to_string(), heap.print(&value)?.to_string()));
-        entries.into_iter().map(print).collect()
+        let Some(overrides) = self.overrides else { return Ok(Vec::new()) };
+        let Some(Value::Map(id)) = heap.member(overrides, kind)? else { return Ok(Vec::new()) };
+        let mut pairs = Vec::new();
+        for place in 0..heap.map(id).len() {
+            let (name, value) = heap.member_at(id, place)?;
+            let value = heap.print(&value)?;
+            heap.pay(200 + (name.len() + value.len()) / 4)?;
+            heap.budget.hold(name.len() + value.len())?;
+            heap.budget.push(&mut pairs, (name.to_string(), value.to_string()))?;
+        }
+        Ok(pairs)
     }
 
     fn stage_variables(&mut self, heap: &mut Heap) -> Outcome<Value> {
         if let Some(variables) = &self.stage_variables {
             return Ok(variables.clone());
         }
-        let mut map = OrderedMap::default();
-        for (name, value) in self.source.stage_variables {
-            let value = heap.text(value.as_str())?;
-            map.insert(name.as_str().into(), value);
-        }
-        let map = heap.new_map(map)?;
+        let variables = self.source.stage_variables.iter();
+        let map = map_of(heap, variables.map(|(name, value)| (&**name, &**value)))?;
         Ok(self.stage_variables.insert(map).clone())
     }
 
     pub fn input_property(&mut self, heap: &mut Heap, name: &str) -> Outcome<Value> {
         match name {
-            "body" => heap.text(self.body()),
+            "body" => self.input.body(heap),
             _ => Ok(Value::Null),
         }
     }
@@ -106,21 +105,21 @@ impl<'a> Variables<'a> {
         match (name, arguments) {
             ("json", [path]) => {
                 let path = heap.print(path)?;
-                heap.find_json(self.body(), &path)
+                self.input.json_at(heap, path)
             }
             ("path", [path]) => {
                 let path = heap.print(path)?;
-                heap.find(self.body(), &path)
+                self.input.value_at(heap, path)
             }
             ("params", []) => self.parameters(heap),
             ("params", [name]) => {
                 let name = heap.print(name)?;
-                heap.pay(1)?;
                 let Source { headers, query, .. } = self.source;
+                heap.pay(headers.steps_to_find(&name) + query.steps_to_find(&name))?;
                 let header = || headers.last_ignoring_case(&name);
                 heap.text(query.last(&name).or_else(header).unwrap_or_default())
             }
-            ("getBody", []) => heap.text(self.body()),
+            ("getBody", []) => self.input.body(heap),
             _ => Ok(Value::Null),
         }
     }
@@ -132,25 +131,22 @@ impl<'a> Variables<'a> {
         }
         let Source { headers, query, .. } = self.source;
         let none = Fields::default();
-        let mut map = OrderedMap::default();
+        let id = heap.new_map()?;
         for (name, fields) in [("path", &none), ("querystring", *query), ("header", *headers)] {
-            map.insert(name.into(), last_values(heap, fields)?);
+            let last = fields.iter().map(|(name, all)| (name, all.last().map_or("", |last| last)));
+            let last = map_of(heap, last)?;
+            heap.insert(id, name.into(), last)?;
         }
-        let map = heap.new_map(map)?;
-        Ok(self.parameters.insert(map).clone())
-    }
-
-    fn body(&self) -> &'a str {
-        if self.source.body.is_empty() { EMPTY_BODY } else { self.source.body }
+        Ok(self.parameters.insert(Value::Map(id)).clone())
     }
 }
 
-fn last_values(heap: &mut Heap, fields: &Fields<'_>) -> Outcome<Value> {
-    let mut map = OrderedMap::default();
-    for (name, values) in fields.iter() {
-        let value = heap.text(values.last().map_or("", |value| value))?;
-        heap.pay_text(name.len())?;
-        map.insert(name.into(), value);
+fn map_of<'a>(heap: &mut Heap, pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Outcome<Value> {
+    let id = heap.new_map()?;
+    for (name, value) in pairs {
+        let name = heap.string(name)?;
+        let value = heap.text(value)?;
+        heap.insert(id, name, value)?;
     }
-    heap.new_map(map)
+    Ok(Value::Map(id))
 }

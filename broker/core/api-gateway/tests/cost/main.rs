@@ -5,14 +5,17 @@
 //! clock. They always count allocations. Under callgrind, they also count instructions, which finds
 //! work that allocates nothing and that the code forgets to charge.
 
+mod filters;
 mod instructions;
 mod messages;
+mod selections;
 mod templates;
 
 use std::alloc::System;
 use std::hint::black_box;
 use std::sync::{Mutex, PoisonError};
 
+use posthorn_api_gateway::budget::Budget;
 use proptest::strategy::{Strategy, ValueTree as _};
 use proptest::test_runner::TestRunner;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
@@ -84,6 +87,17 @@ fn grows_in_proportion(size: usize, cost_at: impl Fn(usize) -> Result<Cost, Stri
         instructions: small.instructions * GROWTH_MAX + NOISE.instructions,
     };
     large.is_within(limit).map_err(|_| format!("ten times the size: from {small:?} to {large:?}"))
+}
+
+/// What may be used before the budget ends the work. A step is a nanosecond in an optimized build,
+/// but most libraries are not optimized here.
+fn limit_of(budget: Budget) -> Cost {
+    let steps = budget.steps();
+    Cost {
+        allocations: steps / 20,
+        bytes: 4 * steps + budget.bytes() as u64,
+        instructions: 60 * steps,
+    }
 }
 
 impl Cost {

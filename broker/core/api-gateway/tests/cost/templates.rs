@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use posthorn_api_gateway::budget::Budget;
 use posthorn_api_gateway::event::fields::Fields;
 use posthorn_api_gateway::template::{Dialect, Limits, RenderError, Source, Template};
 use proptest::prelude::*;
 
 use crate::messages::shapes;
-use crate::{Cost, check, grows_in_proportion, measure};
+use crate::{Cost, check, grows_in_proportion, limit_of, measure};
 
 /// What people write. Each is rendered after `#set($text = $input.path('$.text'))`.
 const ORDINARY: &[&str] = &[
@@ -26,16 +27,109 @@ const ORDINARY: &[&str] = &[
     "$input.json('$..id') $input.path('$.items[-1]') $input.path('$.deep')",
 ];
 
+/// Values for the operations below.
+const PRELUDE: &str = r##"#set($text = $input.path('$.text'))#set($other = "${text}x")#set($all = $input.path('$'))
+#set($numbers = [1..1000])#set($list = [1..3000])#set($names = $all.names)#set($map = {$text: 1, $other: 2})
+#set($digits = '1')#set($digits = "0.$digits.repeat(5000)")
+#set($slow = '[a\S]')#set($word = '\w')#set($space = ' ')#define($block)$text#end"##;
+
+/// Each is repeated a million times, with the counters `$a` and `$b`.
+const OPERATIONS: &[&str] = &[
+    "$b",
+    "$b * $a / 7 + 1",
+    "$b.parseDouble('1e308') % 0.3",
+    "$b.parseDouble($digits)",
+    r#""$b.doubleValue() $b""#,
+    r#""$text$b""#,
+    "$block.isEmpty()",
+    "$text == $other",
+    "$text.length()",
+    "$text.substring(9000)",
+    "$text.toUpperCase()",
+    "$text.equalsIgnoreCase($other)",
+    "$text.compareTo($other)",
+    "$text.contains($other.substring(19000))",
+    "$text.indexOf('<<x', 1)",
+    "$text.lastIndexOf('x<<')",
+    "$space.repeat(9000).strip()",
+    "$space.repeat(9000).trim()",
+    "$text.repeat(15)",
+    "$list.add($text.concat('x'))",
+    "$text.replace('', '')",
+    "$text.split('')",
+    "$text.replaceAll('x', '')",
+    "$text.replaceAll('(?<n>.)', '${n}$1')",
+    r"$text.replaceAll('\b\w\B', '')",
+    "$text.replaceAll('(?s)(?:.?){200}x', '')",
+    "$text.matches('(?s)((((.))))*')",
+    "$text.matches('(?s)(?:.*[^y]){300}x')",
+    r#"$word.matches("$a $b")"#,
+    r#"$word.matches("x{1,2000}$a $b")"#,
+    r#"$word.matches("(?i)$slow$a $b")"#,
+    r#"$word.matches("(?i)[${word}-]$a $b")"#,
+    r#"$word.matches("[$word.repeat(100)]$a $b")"#,
+    r#"$word.matches("\p{age=15.0}$a $b")"#,
+    "$util.escapeJavaScript($text)",
+    "$util.urlDecode($util.urlEncode($text))",
+    "$util.base64Decode($util.base64Encode($text))",
+    "$util.parseJson($input.json('$'))",
+    r#"$input.json("$.items[$b].k$a")"#,
+    r#"$input.json("$..k$a$b")"#,
+    r#"$input.json("$..*$space.repeat($b)")"#,
+    "$input.path('$..*').clear()",
+    "$input.path('$').put('a', 1)",
+    "$input.params($text)",
+    "$all.toString()",
+    "$all.items.toString()",
+    "$all.items.contains({'id': 1, 'name': 'x', 'price': 1})",
+    "[1..1000]",
+    "[[], {'a': {}}]",
+    "$list.contains(0)",
+    "$list.containsAll($numbers)",
+    "$list.add(0, $list.remove(0))",
+    "$list.subList(0, 2000)",
+    "$list.addAll($numbers)",
+    "$map.get($other)",
+    r#"$map.put("$a $b", 1)"#,
+    "$names.put('k1', $names.remove('k1'))",
+    "$names.putAll($names)",
+    "$names.containsValue(-1)",
+    "$names.entrySet()",
+    r#"$context.requestOverride.header.put("h$a-$b", $text)"#,
+];
+
+#[test]
+fn no_template_costs_more_than_its_budget() {
+    // An eighth of the steps keeps the test quick.
+    let budget = Budget::for_mapping(0);
+    let budget = Budget::new(budget.steps() / 8, budget.bytes());
+    let cases = OPERATIONS.iter().map(|operation| (Just(operation), shapes()));
+    check(2, cases, |(operation, shape)| {
+        let limits = Limits { budget, ..Limits::default() };
+        let (_, cost) = render(&repeated(operation), &shape.message(20_000), limits);
+        cost.is_within(limit_of(budget))
+    });
+}
+
+fn repeated(operation: &str) -> Template {
+    let loops =
+        format!("#foreach($a in $numbers)#foreach($b in $numbers)#set($v = {operation})#end#end");
+    Template::parse(&format!("{PRELUDE}{loops}")).expect("the template is valid")
+}
+
 #[test]
 fn ordinary_templates_succeed_at_a_cost_in_proportion_to_the_message() {
     let cases = ORDINARY.iter().map(|template| (Just(template), shapes()));
     check(6, cases, |(template, shape)| {
         let template = format!("#set($text = $input.path('$.text')){template}");
         let template = Template::parse(&template).expect("the template is valid");
-        grows_in_proportion(600, |size| {
+        let cost_at = |size| {
             let (rendered, cost) = render(&template, &shape.message(size), Limits::default());
             rendered.map(|_| cost).map_err(|error| format!("at size {size}: {error}"))
-        })
+        };
+        grows_in_proportion(600, cost_at)?;
+        // The longest list that a loop accepts, in about 90 KB.
+        cost_at(30_000).map(drop)
     });
 }
 

@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::budget::Budget;
 use crate::template::{ParseFault, TEMPLATE_BYTES_MAX};
 
 /// Parts of templates, including invalid ones.
@@ -84,7 +85,8 @@ const PIECES: &[&str] = &[
     ".indexOf('a', 1)",
 ];
 
-const SMALL: Limits = Limits { output_bytes_max: 1000, iterations_max: 100, work_max: 200_000 };
+const SMALL: Limits =
+    Limits { output_bytes_max: 1000, iterations_max: 100, budget: Budget::new(500_000, 200_000) };
 
 #[test]
 fn the_length_of_loops_is_limited() {
@@ -109,7 +111,10 @@ fn the_length_of_strings_is_limited() {
         "$x.repeat(2)",
     ] {
         let template = format!("#set($x = 'a')#foreach($i in [1..100])#set($x = {step})#end");
-        assert_eq!(fault(&template), too_long, "{step}");
+        // A million replacements would exhaust the default budget first.
+        let limits = Limits { budget: Budget::UNLIMITED, ..Limits::default() };
+        let rendered = try_render(&template, Dialect::ApiGateway, limits);
+        assert_eq!(rendered, Err(too_long.clone()), "{step}");
     }
     let limits = Limits { output_bytes_max: 3, ..Limits::default() };
     assert_eq!(try_render("abc", Dialect::ApiGateway, limits), Ok("abc".to_owned()));
@@ -121,6 +126,13 @@ fn the_length_of_strings_is_limited() {
 fn the_size_of_collections_is_limited() {
     let template = "#set($l = [1])#foreach($i in [1..100])#set($v = $l.addAll($l))#end";
     assert_eq!(fault(template), RenderFault::TooMuchWork);
+}
+
+#[test]
+fn only_strings_that_are_still_in_use_count_as_memory() {
+    let create = "#set($l = [])#set($s = 'x')#foreach($i in [1..200])#set($t = $s.repeat(100000))";
+    assert_eq!(render(&format!("{create}#end$t.length()")), "100000");
+    assert_eq!(fault(&format!("{create}$l.add($t)#end")), RenderFault::TooMuchWork);
 }
 
 #[test]

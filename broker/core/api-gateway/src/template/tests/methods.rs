@@ -111,6 +111,13 @@ fn maps_have_the_methods_of_java_and_keep_their_order() {
 }
 
 #[test]
+fn large_maps_keep_their_order_and_values_after_removals() {
+    let template = "#set($m = {})#foreach($i in [1..40])#set($m[$i] = $i)#end\
+                    #foreach($i in [2..38])#set($v = $m.remove($i))#end#set($m[7] = 0)$m $m[40] $m[7]";
+    assert_eq!(render(template), "{1=1, 39=39, 40=40, 7=0} 40 0");
+}
+
+#[test]
 fn numbers_can_parse_strings() {
     check(&[
         ("#set($n = 0)$n.parseInt('12') $n.valueOf('1.5') $n.parseInt('x')|", "12 1.5 |"),

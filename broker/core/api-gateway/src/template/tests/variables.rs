@@ -36,6 +36,28 @@ fn input_path_returns_values_whose_arrays_print_as_json() {
 }
 
 #[test]
+fn each_result_of_input_path_behaves_like_a_fresh_copy() {
+    let read = "$input.path('$.data.tags')";
+    let change = "#set($v = $a.add(1))";
+    check(&[
+        (&format!("#set($a = {read}){change}$a {read}"), r#"["a","b",1] ["a","b"]"#),
+        (&format!("#set($a = {read})#set($b = {read}){change}$a $b"), r#"["a","b",1] ["a","b"]"#),
+        (&format!("{read} #set($a = {read}){change}{read}"), r#"["a","b"] ["a","b"]"#),
+        (
+            "#set($a = $input.path('$'))#set($b = $input.path('$'))#set($a.list[0].c = 0)$a.list $b.list",
+            r#"[{"c":0},{"c":6}] [{"c":5},{"c":6}]"#,
+        ),
+    ]);
+}
+
+#[test]
+fn the_last_of_repeated_members_wins_at_the_place_of_the_first() {
+    let body = r#"{"b":1,"a":{"x":1},"\u0062":[2],"c":3,"a":{"y":4},"b":5}"#;
+    let template = "$input.path('$') $input.json('$.*') $input.json('$.a.x') $input.json('$.c')";
+    assert_eq!(render_body(template, body), r#"{b=5, a={y=4}, c=3} [5,{"y":4},3] "" 3"#);
+}
+
+#[test]
 fn a_body_that_is_not_json_is_a_string() {
     assert_eq!(
         render_body("$input.body $input.json('$') $input.path('$')", "a\"b"),

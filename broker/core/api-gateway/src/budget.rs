@@ -1,0 +1,115 @@
+//! Limits the time and memory that a definition may spend on one message.
+//!
+//! Time is counted in *steps*. The charges are chosen so that a step takes at most about a
+//! nanosecond in an optimized build. They depend only on the definition and the message, so all
+//! nodes give a message the same result. `tests/cost` compares them with the real cost.
+
+/// For the templates and mappings of one message, including those of the backend's reply.
+const STEPS_MAX: u64 = 32_000_000;
+/// For selecting a route or a model.
+const SELECTION_STEPS_MAX: u64 = 8_000_000;
+const BYTES_MAX: usize = 12 << 20;
+/// A backend's reply can be much larger than a message. It gets the limits once for each part of
+/// this size, up to a maximum.
+const BODY_PART_BYTES: usize = 512 * 1024;
+const BODY_PARTS_MAX: usize = 8;
+
+/// The steps and the memory that are left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Budget {
+    steps: u64,
+    bytes: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("needs too much time or memory")]
+pub struct OverBudget;
+
+impl Budget {
+    pub const UNLIMITED: Budget = Budget { steps: u64::MAX, bytes: usize::MAX };
+
+    pub const fn new(steps: u64, bytes: usize) -> Budget {
+        Budget { steps, bytes }
+    }
+
+    pub fn for_mapping(body_bytes: usize) -> Budget {
+        Budget::new(STEPS_MAX, BYTES_MAX).scaled(body_bytes)
+    }
+
+    pub fn for_selection(body_bytes: usize) -> Budget {
+        Budget::new(SELECTION_STEPS_MAX, BYTES_MAX).scaled(body_bytes)
+    }
+
+    fn scaled(self, body_bytes: usize) -> Budget {
+        let factor = body_bytes.div_ceil(BODY_PART_BYTES).clamp(1, BODY_PARTS_MAX);
+        Budget::new(self.steps * factor as u64, self.bytes * factor)
+    }
+
+    pub fn steps(self) -> u64 {
+        self.steps
+    }
+
+    pub fn bytes(self) -> usize {
+        self.bytes
+    }
+
+    #[inline]
+    pub(crate) fn pay(&mut self, steps: usize) -> Result<(), OverBudget> {
+        let Some(left) = self.steps.checked_sub(steps as u64) else { return Err(OverBudget) };
+        self.steps = left;
+        Ok(())
+    }
+
+    /// Charges for finding a key among `count` sorted ones.
+    pub(crate) fn pay_lookup(&mut self, key: &str, count: usize) -> Result<(), OverBudget> {
+        self.pay(comparisons(count) * (12 + key.len() / 8))
+    }
+
+    pub(crate) fn hold(&mut self, bytes: usize) -> Result<(), OverBudget> {
+        self.bytes = self.bytes.checked_sub(bytes).ok_or(OverBudget)?;
+        Ok(())
+    }
+
+    pub(crate) fn release(&mut self, bytes: usize) {
+        self.bytes = self.bytes.saturating_add(bytes);
+    }
+
+    /// Runs `work`, and then releases the memory that it has held.
+    pub(crate) fn lend<T>(&mut self, work: impl FnOnce(&mut Budget) -> T) -> T {
+        let bytes = self.bytes;
+        let result = work(self);
+        self.bytes = bytes;
+        result
+    }
+
+    /// Makes room for `more` items, and holds the memory that this adds.
+    #[inline]
+    pub(crate) fn reserve<T>(&mut self, items: &mut Vec<T>, more: usize) -> Result<(), OverBudget> {
+        if items.capacity() - items.len() >= more { Ok(()) } else { self.grow(items, more) }
+    }
+
+    #[cold]
+    fn grow<T>(&mut self, items: &mut Vec<T>, more: usize) -> Result<(), OverBudget> {
+        let old = items.capacity();
+        let new = items.len().saturating_add(more).max(2 * old);
+        // Both allocations exist while the items are copied.
+        let bytes = new.saturating_mul(size_of::<T>());
+        self.hold(bytes)?;
+        self.pay(40 + bytes / 4)?;
+        items.reserve_exact(new - items.len());
+        self.release(old * size_of::<T>());
+        Ok(())
+    }
+
+    #[inline]
+    pub(crate) fn push<T>(&mut self, items: &mut Vec<T>, item: T) -> Result<(), OverBudget> {
+        self.reserve(items, 1)?;
+        items.push(item);
+        Ok(())
+    }
+}
+
+/// About how many comparisons find an item among `count` sorted ones.
+pub(crate) fn comparisons(count: usize) -> usize {
+    (usize::BITS - count.leading_zeros()) as usize
+}

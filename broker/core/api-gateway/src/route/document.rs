@@ -1,0 +1,245 @@
+//! An index of a JSON text, in which each step of a path is a lookup instead of another pass over
+//! the text.
+//!
+//! If a name is repeated, the last member wins, at the position of the first.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use posthorn_types::json::{self, Kind, NotJson};
+
+use crate::budget::{Budget, OverBudget, comparisons};
+use crate::route::stringify::string_end;
+
+/// For one pass over a byte of JSON.
+pub(crate) const SCAN_STEPS: usize = 3;
+const VALUE_STEPS: usize = 15;
+
+#[derive(Debug)]
+pub(crate) struct Document<'a> {
+    text: &'a str,
+    /// The decoded names of all members, one after another.
+    names: Vec<u8>,
+    /// The children of a value are adjacent. The last node is the root.
+    nodes: Vec<Node>,
+}
+
+/// A value in a document.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct NodeId(u32);
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Node {
+    /// In the text.
+    raw: Span,
+    /// In the names.
+    name: Span,
+    /// In the nodes.
+    children: Span,
+    /// In the n-th member of an object: the index of the member whose name is n-th in sorted order.
+    sorted: u32,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Span {
+    start: u32,
+    end: u32,
+}
+
+impl<'a> Document<'a> {
+    /// Holds the memory of the index in the budget.
+    pub fn parse(
+        text: &'a str,
+        budget: &mut Budget,
+    ) -> Result<Result<Document<'a>, NotJson>, OverBudget> {
+        u32::try_from(text.len()).map_err(|_| OverBudget)?;
+        budget.pay(200 + text.len() * (SCAN_STEPS + 1))?;
+        if json::parse(text).is_err() {
+            return Ok(Err(NotJson));
+        }
+        let mut document = Document { text, names: Vec::new(), nodes: Vec::new() };
+        budget.lend(|budget| document.index(budget))?;
+        budget.hold(document.bytes())?;
+        Ok(Ok(document))
+    }
+
+    /// The memory of the index.
+    pub fn bytes(&self) -> usize {
+        self.names.capacity() + self.nodes.capacity() * size_of::<Node>()
+    }
+
+    pub fn root(&self) -> NodeId {
+        NodeId(self.nodes.len() as u32 - 1)
+    }
+
+    /// As written, including spaces.
+    pub fn raw(&self, id: NodeId) -> &'a str {
+        &self.text[self.node(id).raw.range()]
+    }
+
+    /// Takes a pass over the value.
+    pub fn value(&self, id: NodeId) -> json::Value<'a> {
+        json::parse(self.raw(id)).expect("a part of a JSON text is JSON")
+    }
+
+    pub fn kind(&self, id: NodeId) -> Kind {
+        match self.text.as_bytes()[self.node(id).raw.start as usize] {
+            b'{' => Kind::Object,
+            b'[' => Kind::Array,
+            b'"' => Kind::String,
+            b't' | b'f' => Kind::Boolean,
+            b'n' => Kind::Null,
+            _ => Kind::Number,
+        }
+    }
+
+    /// The name of a member.
+    pub fn name(&self, id: NodeId) -> Cow<'_, str> {
+        String::from_utf8_lossy(self.name_of(self.node(id)))
+    }
+
+    /// The elements of an array or the members of an object, in order.
+    pub fn children(
+        &self,
+        id: NodeId,
+    ) -> impl DoubleEndedIterator<Item = NodeId> + ExactSizeIterator + use<> {
+        let Span { start, end } = self.node(id).children;
+        (start..end).map(NodeId)
+    }
+
+    pub fn element(&self, id: NodeId, index: usize) -> Option<NodeId> {
+        let Span { start, end } = self.node(id).children;
+        let is_present = index < (end - start) as usize && self.kind(id) == Kind::Array;
+        is_present.then(|| NodeId(start + index as u32))
+    }
+
+    pub fn member(&self, id: NodeId, name: &str) -> Option<NodeId> {
+        if self.kind(id) != Kind::Object {
+            return None;
+        }
+        let children = self.node(id).children;
+        let members = &self.nodes[children.range()];
+        let name_at = |node: &Node| self.name_of(&members[node.sorted as usize]);
+        let found = members.binary_search_by(|node| name_at(node).cmp(name.as_bytes())).ok()?;
+        Some(NodeId(children.start + members[found].sorted))
+    }
+
+    fn node(&self, NodeId(id): NodeId) -> &Node {
+        &self.nodes[id as usize]
+    }
+
+    fn name_of(&self, node: &Node) -> &[u8] {
+        &self.names[node.name.range()]
+    }
+
+    /// The text is valid, so the first byte of a token tells what it is.
+    fn index(&mut self, budget: &mut Budget) -> Result<(), OverBudget> {
+        let bytes = self.text.as_bytes();
+        // The arrays and objects that have not ended, each followed by its children so far.
+        let mut pending: Vec<Node> = Vec::new();
+        let mut open: Vec<usize> = Vec::new();
+        let mut name = Span::default();
+        let mut at = 0;
+        while let Some(byte) = bytes.get(at) {
+            let start = at;
+            at += 1;
+            match byte {
+                b',' | b':' | b' ' | b'\t' | b'\n' | b'\r' => continue,
+                b'}' | b']' => {
+                    let parent = open.pop().expect("the brackets of JSON are paired");
+                    pending[parent].raw.end = at as u32;
+                    self.close(&mut pending, parent, budget)?;
+                    continue;
+                }
+                b'{' | b'[' => open.push(pending.len()),
+                b'"' => {
+                    at = string_end(bytes, start);
+                    if bytes[at..].trim_ascii_start().starts_with(b":") {
+                        name = self.add_name(start..at, budget)?;
+                        continue;
+                    }
+                }
+                _ => at += bytes[at..].iter().take_while(|byte| is_in_word(**byte)).count(),
+            }
+            budget.pay(VALUE_STEPS)?;
+            let node = Node { raw: Span::of(start..at), name, ..Node::default() };
+            budget.push(&mut pending, node)?;
+        }
+        budget.push(&mut self.nodes, pending[0])
+    }
+
+    fn add_name(&mut self, quoted: Range<usize>, budget: &mut Budget) -> Result<Span, OverBudget> {
+        budget.pay(30 + quoted.len())?;
+        let mut name = Cow::Borrowed(&self.text[quoted.start + 1..quoted.end - 1]);
+        if name.contains('\\') {
+            budget.pay(60 + quoted.len() * 8)?;
+            let value = json::parse(&self.text[quoted]).ok();
+            name = value.and_then(json::Value::as_string).unwrap_or_default();
+        }
+        let start = self.names.len();
+        budget.reserve(&mut self.names, name.len())?;
+        self.names.extend_from_slice(name.as_bytes());
+        Ok(Span::of(start..self.names.len()))
+    }
+
+    /// Moves the children of `pending[parent]` to the nodes.
+    fn close(
+        &mut self,
+        pending: &mut Vec<Node>,
+        parent: usize,
+        budget: &mut Budget,
+    ) -> Result<(), OverBudget> {
+        budget.pay(VALUE_STEPS)?;
+        let start = self.nodes.len();
+        // The other pending nodes will follow. Without room for them, a long array is copied again.
+        budget.reserve(&mut self.nodes, pending.len())?;
+        self.nodes.extend(pending.drain(parent + 1..));
+        let is_object = self.text.as_bytes()[pending[parent].raw.start as usize] == b'{';
+        if is_object && self.nodes.len() > start + 1 {
+            self.sort_members(start, budget)?;
+        }
+        pending[parent].children = Span::of(start..self.nodes.len());
+        Ok(())
+    }
+
+    /// Sorts the names of the nodes from `start` on, and removes members that a later one replaces.
+    fn sort_members(&mut self, start: usize, budget: &mut Budget) -> Result<(), OverBudget> {
+        let Document { names, nodes, .. } = self;
+        let members = &mut nodes[start..];
+        let name_steps: usize = members.iter().map(|node| 10 + node.name.range().len() / 16).sum();
+        budget.pay(40 + name_steps * comparisons(members.len()))?;
+        let name_of = |node: &Node| &names[node.name.range()];
+        let mut order: Vec<u32> = (0..members.len() as u32).collect();
+        order.sort_by_key(|index| name_of(&members[*index as usize]));
+        order.dedup_by(|later, first| {
+            let (later, first) = (*later as usize, *first as usize);
+            let is_repeated = name_of(&members[later]) == name_of(&members[first]);
+            if is_repeated {
+                members[first] = std::mem::take(&mut members[later]);
+            }
+            is_repeated
+        });
+        if order.len() == members.len() {
+            members.iter_mut().zip(order).for_each(|(node, index)| node.sorted = index);
+            return Ok(());
+        }
+        let kept: Vec<_> = nodes.drain(start..).filter(|node| node.raw.end > 0).collect();
+        nodes.extend(kept);
+        self.sort_members(start, budget)
+    }
+}
+
+impl Span {
+    fn of(range: Range<usize>) -> Span {
+        Span { start: range.start as u32, end: range.end as u32 }
+    }
+
+    fn range(self) -> Range<usize> {
+        self.start as usize..self.end as usize
+    }
+}
+
+/// Whether the byte continues a number, `true`, `false` or `null`.
+fn is_in_word(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.')
+}

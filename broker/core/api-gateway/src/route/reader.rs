@@ -1,0 +1,145 @@
+//! Reads the values at several paths of one body.
+
+use std::borrow::Cow;
+
+use posthorn_types::json::{self, Kind, NotJson};
+
+use crate::budget::{Budget, OverBudget};
+use crate::route::document::{Document, NodeId, SCAN_STEPS};
+use crate::route::jsonpath::{JsonPath, Selection};
+use crate::route::stringify::{stringify, stringify_all};
+
+/// Most definitions read few values. A pass for each is faster than an index, and allocates nothing.
+const PASSES_MAX: u32 = 4;
+/// For converting an item of a list to text, besides its bytes.
+const ITEM_STEPS: usize = 150;
+
+#[derive(Debug)]
+pub(crate) struct Reader<'a> {
+    body: &'a str,
+    passes: u32,
+    document: Option<Result<Document<'a>, NotJson>>,
+}
+
+/// What a path selects in a body that is JSON.
+pub(crate) enum Found<'d, 'a> {
+    Missing,
+    /// The value of a definite path, found without an index.
+    Scanned(json::Value<'a>),
+    /// The value of a definite path.
+    One(&'d Document<'a>, NodeId),
+    /// The values of any other path.
+    Many(&'d Document<'a>, Vec<NodeId>),
+}
+
+/// Why a path or an expression has no result for a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum EvaluateError {
+    /// It refers to a value in a text that is not JSON.
+    #[error("not JSON")]
+    NotJson,
+    #[error("the result is longer than any key")]
+    TooLong,
+    #[error("the selection expression needs too much time or memory")]
+    TooMuchWork,
+}
+
+impl<'a> Reader<'a> {
+    pub fn new(body: &'a str) -> Reader<'a> {
+        Reader { body, passes: 0, document: None }
+    }
+
+    pub fn body(&self) -> &'a str {
+        self.body
+    }
+
+    /// Holds the memory of the index in the budget.
+    pub fn select(
+        &mut self,
+        path: &JsonPath,
+        budget: &mut Budget,
+    ) -> Result<Result<Found<'_, 'a>, NotJson>, OverBudget> {
+        let may_scan = self.document.is_none() && self.passes < PASSES_MAX;
+        if let Some(keys) = path.as_keys().filter(|_| may_scan) {
+            self.passes += 1;
+            budget.pay(self.body.len() * SCAN_STEPS)?;
+            let found = json::find(self.body, keys);
+            return Ok(found.map(|found| found.map_or(Found::Missing, Found::Scanned)));
+        }
+        if self.document.is_none() {
+            self.document = Some(Document::parse(self.body, budget)?);
+        }
+        let Some(Ok(document)) = &self.document else { return Ok(Err(NotJson)) };
+        Ok(Ok(match path.select(document, budget)? {
+            Selection::Missing => Found::Missing,
+            Selection::One(id) => Found::One(document, id),
+            Selection::Many(ids) => Found::Many(document, ids),
+        }))
+    }
+
+    /// None if nothing is selected. The values of an indefinite path become the text of an array,
+    /// but if there are none, the result is None and not an empty array.
+    pub fn text_at(
+        &mut self,
+        path: &JsonPath,
+        bytes_max: usize,
+        budget: &mut Budget,
+    ) -> Result<Option<Cow<'a, str>>, EvaluateError> {
+        match self.select(path, budget)?? {
+            Found::Missing => Ok(None),
+            Found::Scanned(value) => text_of(value, bytes_max, budget).map(Some),
+            Found::One(document, id) => text_of(document.value(id), bytes_max, budget).map(Some),
+            Found::Many(_, ids) if ids.is_empty() => Ok(None),
+            Found::Many(document, ids) => {
+                list_text(ids.iter().map(|id| document.value(*id)), bytes_max, budget).map(Some)
+            }
+        }
+    }
+}
+
+fn text_of<'a>(
+    value: json::Value<'a>,
+    bytes_max: usize,
+    budget: &mut Budget,
+) -> Result<Cow<'a, str>, EvaluateError> {
+    budget.pay(steps_to_convert(value))?;
+    if value.kind() == Kind::Array {
+        return list_text(value.elements(), bytes_max, budget);
+    }
+    within(bytes_max, stringify(value))
+}
+
+fn list_text<'a>(
+    values: impl Iterator<Item = json::Value<'a>>,
+    bytes_max: usize,
+    budget: &mut Budget,
+) -> Result<Cow<'a, str>, EvaluateError> {
+    let mut paid = Ok(());
+    let values = values.take_while(|value| {
+        paid = budget.pay(steps_to_convert(*value));
+        paid.is_ok()
+    });
+    let text = stringify_all(values, bytes_max);
+    paid?;
+    within(bytes_max, text.into())
+}
+
+fn steps_to_convert(value: json::Value<'_>) -> usize {
+    ITEM_STEPS + value.raw().len() * 2 * SCAN_STEPS
+}
+
+fn within(bytes_max: usize, text: Cow<'_, str>) -> Result<Cow<'_, str>, EvaluateError> {
+    if text.len() > bytes_max { Err(EvaluateError::TooLong) } else { Ok(text) }
+}
+
+impl From<NotJson> for EvaluateError {
+    fn from(NotJson: NotJson) -> EvaluateError {
+        EvaluateError::NotJson
+    }
+}
+
+impl From<OverBudget> for EvaluateError {
+    fn from(OverBudget: OverBudget) -> EvaluateError {
+        EvaluateError::TooMuchWork
+    }
+}
