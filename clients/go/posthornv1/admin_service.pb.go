@@ -1317,7 +1317,7 @@ type DeploymentProblem struct {
 	Stage string `protobuf:"bytes,2,opt,name=stage,proto3" json:"stage,omitempty"`
 	// `unserved`: the stage responds with 503. `missing`: a grant names the API, but it has no deployment. `secret`: the
 	// stage keeps the last valid content of a file. `hidden`: a file has the same ID. `export`: the node cannot save its
-	// export.
+	// export. `conflict`: the node rejects a file that has the API's ID. `closing`: the removal of the stage has not finished.
 	Kind string `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
 	// A human-readable description. It quotes no values.
 	Text          string `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`
