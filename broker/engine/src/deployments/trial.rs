@@ -22,7 +22,7 @@ pub(super) struct Trial {
     pub(super) memory: Arc<Mutex<MemoryBudget>>,
 }
 
-/// What is kept of the compiled stages.
+/// The warnings and sizes of the compiled stages.
 #[derive(Default)]
 struct Tried {
     warnings: Vec<String>,

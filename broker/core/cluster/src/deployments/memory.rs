@@ -4,6 +4,8 @@
 //! until the node serves the change, or until its call must have ended.
 //!
 //! Invariant: a change that needs no more memory than its API has now is always accepted.
+//!
+//! Checked by `an_api_may_grow_up_to_the_limit_and_beyond_it_may_only_stay_or_shrink`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
