@@ -77,7 +77,7 @@ impl<'a> Fields<'a> {
         field.map_or(&[], |(_, values)| values)
     }
 
-    /// What a budget pays for looking up a name.
+    /// The steps for looking up a name.
     pub(crate) fn steps_to_find(&self, name: &str) -> usize {
         self.fields.len() * (2 + name.len())
     }

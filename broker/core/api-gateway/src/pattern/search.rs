@@ -24,7 +24,7 @@ pub(crate) struct Search<'a> {
     from: usize,
     last_end: Option<usize>,
     marks: Marks,
-    /// What to do if the current attempt fails. The last is first.
+    /// The actions to take if the current attempt fails. The last is first.
     pending: Vec<Pending>,
     /// The start and end of each group. Empty if groups are skipped.
     slots: Vec<u32>,
@@ -100,7 +100,7 @@ impl<'a> Search<'a> {
         budget.release(self.marks.bits.capacity() + self.pending.capacity() * size_of::<Pending>());
     }
 
-    /// What a group has captured in the last match.
+    /// The text that a group has captured in the last match.
     pub fn group(&self, number: usize) -> Option<&'a str> {
         let slots = self.slots.chunks(2).nth(number)?;
         self.text.get(slots[0] as usize..slots[1] as usize)

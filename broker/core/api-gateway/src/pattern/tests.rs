@@ -1,3 +1,5 @@
+//! Compares patterns with the crate `regex`, and checks their cost.
+
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;

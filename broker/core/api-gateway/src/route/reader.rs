@@ -21,7 +21,7 @@ pub(crate) struct Reader<'a> {
     document: Option<Result<Document<'a>, NotJson>>,
 }
 
-/// What a path selects in a body that is JSON.
+/// The values that a path selects in a body that is JSON.
 pub(crate) enum Found<'d, 'a> {
     Missing,
     /// The value of a definite path, found without an index.

@@ -218,7 +218,7 @@ impl Heap {
     }
 }
 
-/// What a method may take to read its text or an argument. A pattern pays for its own search.
+/// The steps for a method to read its text or an argument. A pattern pays for its own search.
 fn steps_to_read(text: &str, method: &str) -> usize {
     // For 16 bytes of ASCII, and of other text.
     let (ascii, other) = match method {

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use crate::messages::shapes;
 use crate::{Cost, check, grows_in_proportion, limit_of, measure};
 
-/// What people write. Each is rendered after `#set($text = $input.path('$.text'))`.
+/// Templates that people write. Each is rendered after `#set($text = $input.path('$.text'))`.
 const ORDINARY: &[&str] = &[
     "$text.replaceAll('<[^>]*>|[<>]', '')",
     r"$text.replaceAll('\s+$', '').replaceAll('(\w+)@(\w+)', '$2')",
