@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use posthorn_api_gateway::address::Target;
 use posthorn_cluster::gaps::Missed;
 use posthorn_consensus::Consensus;
 use posthorn_delivery::group_query::{GroupQuery, GroupSize};
@@ -132,7 +133,10 @@ impl Topics {
             })
         });
         self.delivery.rules.retain_of_cells(|topic| stages.spans_cells(&topic.api, &topic.stage));
-        self.delivery.rules.set_own(rules, || self.stages.store(stages.clone()));
+        let is_unserved = |Topic { api, stage, .. }: &Topic| {
+            stages.lacks(&Target { api: api.clone(), stage: stage.clone() })
+        };
+        self.delivery.rules.set_own(rules, is_unserved, || self.stages.store(stages.clone()));
     }
 
     pub fn is_history_behind(&self, topic: &Topic) -> bool {

@@ -140,3 +140,40 @@ async fn a_history_that_was_dropped_is_gone_at_once_and_owes_later_members_nothi
     assert_eq!(stage.api(0).post("/dev/@users/ann", b"end").await.status, 200);
     assert_eq!(client.text().await, "end");
 }
+
+#[tokio::test]
+async fn a_history_that_is_restored_gives_a_reset_even_if_its_primary_has_failed() {
+    let mut stage = Stage::start(3).await;
+    // The node that fails is the primary of some of them, and the standby of others.
+    let mut rooms = Vec::new();
+    for number in 0..12 {
+        let room = format!("room-{number}");
+        rooms.push((stage.count(&room, 1..2).await.remove(0), room));
+    }
+    stage.cluster.await_metric(2, "posthorn_histories_unprotected", 0.0).await;
+    for node in 0..3 {
+        let config = stage.cluster.config(node).replace("'room-*'", "'unused'");
+        stage.cluster.write_config(node, &config);
+    }
+    for node in 0..3 {
+        stage.cluster.await_metric(node, RELOADS, 1.0).await;
+    }
+    for node in 0..3 {
+        stage.cluster.await_metric(node, "posthorn_history_rules_foreign", 0.0).await;
+    }
+    for (_, room) in &rooms {
+        assert!(stage.publish(0, room, "2").await["position"].is_null());
+    }
+    stage.cluster.take(2).kill().await;
+    for node in 0..2 {
+        stage.cluster.write_config(node, &stage.cluster.config(node));
+        stage.cluster.await_metric(node, RELOADS, 2.0).await;
+    }
+    for (index, (position, room)) in rooms.iter().enumerate() {
+        stage.publish(0, room, "3").await;
+        let query = format!("groups={room}&envelope=json&history_after={position}");
+        let mut client = stage.client(index % 2, &query).await;
+        assert_eq!(client.json().await["notice"], "reset", "{room}");
+        assert_eq!(client.json().await["data"], "3");
+    }
+}

@@ -17,6 +17,7 @@ mod calls;
 mod empty;
 mod exchange;
 pub(crate) mod histories;
+mod interruptions;
 mod origins;
 mod overtakers;
 mod partition;
@@ -44,6 +45,7 @@ use crate::partitions::histories::{HistorySize, Scan};
 use crate::partitions::partition::{Partition, Role};
 use crate::peers::Peers;
 use crate::publish::Publisher;
+use crate::rules::Lapse;
 use crate::settings::Settings;
 
 /// Partitions that move to their preferred nodes in one review.
@@ -80,7 +82,7 @@ impl<H: Host> Partitions<H> {
     ) -> Arc<Self> {
         let budgets = Budgets::new(settings.history_bytes_max);
         budgets.set_shares(&host.history_shares());
-        Arc::new(Partitions {
+        let partitions = Arc::new(Partitions {
             host: host.clone(),
             peers: peers.clone(),
             interest: interest.clone(),
@@ -92,16 +94,45 @@ impl<H: Host> Partitions<H> {
             empty: Mutex::default(),
             unused_max_s: settings.history_unused_max.as_secs() as u32,
             is_reviewing: AtomicBool::new(false),
-        })
+        });
+        let weak = Arc::downgrade(&partitions);
+        history.rules.listen(move |lapse| {
+            if let Some(partitions) = weak.upgrade() {
+                partitions.on_lapse(lapse);
+            }
+        });
+        partitions
+    }
+
+    /// Notes the affected histories, whether this node is their primary or their standby.
+    fn on_lapse(self: &Arc<Self>, lapse: Lapse) {
+        let visit = |this: &Arc<Self>, id, scan: &mut Scan, lapse: &mut Lapse| {
+            let now = this.seconds();
+            this.with_partition(id, |Partition { store, interruptions, .. }| {
+                store.scan(scan, |topic, history| {
+                    if lapse.affects(topic) {
+                        interruptions.add(now, topic, history);
+                    }
+                });
+            });
+        };
+        self.scan(0, Scan::of(Some(lapse.api.clone())), lapse, visit, |_, _| ());
     }
 
     pub(crate) fn review(self: &Arc<Self>) {
         self.history.candidates.forget_ended_runs();
         self.reconcile_all(REBALANCED_MAX);
         let now = self.seconds();
-        for partition in &self.partitions {
-            let (calls, verdict) = partition.lock().review_overtakers(now);
+        for (id, partition) in (0..=PartitionId::MAX).zip(&self.partitions) {
+            let mut partition = partition.lock();
+            let (calls, verdict) = partition.review_overtakers(now);
+            let owes_gaps = partition.role == Role::Primary && !partition.interruptions.is_empty();
+            drop(partition);
             calls.into_iter().for_each(|call| (call.then)(verdict.into()));
+            if owes_gaps {
+                let this = self.clone();
+                self.host.after(Duration::ZERO, move || this.add_due_gaps(id));
+            }
         }
         self.budgets.set_shares(&self.host.history_shares());
         if !self.is_reviewing.swap(true, Ordering::AcqRel) {

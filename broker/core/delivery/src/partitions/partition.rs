@@ -10,6 +10,7 @@ use posthorn_types::message::topic::Topic;
 
 use crate::host::BoxThen;
 use crate::partitions::histories::Store;
+use crate::partitions::interruptions::Interruptions;
 use crate::partitions::origins::Sequence;
 use crate::partitions::overtakers::{Overtaker, Overtakers};
 use crate::peers::rpc::{Part, Record, SequenceState, Verdict};
@@ -28,6 +29,7 @@ pub(super) struct Partition {
     pub(super) store: Store,
     pub(super) sequence: Sequence,
     pub(super) overtakers: Overtakers,
+    pub(super) interruptions: Interruptions,
     /// The last term that this node has seen without a primary and a standby, and since when.
     pub(super) vacancy: Option<(u64, u32)>,
     /// The standby, and the run that is to become it.
@@ -82,6 +84,7 @@ impl Partition {
     pub(super) fn clear(&mut self) {
         self.abandoned.extend(self.held.drain(..).map(|(_, then)| then));
         self.store.clear();
+        self.interruptions = Interruptions::default();
         self.sequence = Sequence::default();
         self.links.clear();
         self.is_swapping = false;
@@ -202,7 +205,10 @@ impl Partition {
         }
         ((self.term, self.number), self.role, self.heard_at) = (theirs, Role::Copy, now);
         self.sequence = Sequence::of(now, record.sequence.unwrap_or_default());
-        record.parts.iter().for_each(|part| self.store.apply(now, part));
+        for part in &record.parts {
+            self.interruptions.on_part(&self.store, part);
+            self.store.apply(now, part);
+        }
         Verdict::Done
     }
 }

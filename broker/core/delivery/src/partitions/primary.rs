@@ -20,6 +20,7 @@ use crate::partitions::budgets::Budget;
 use crate::partitions::calls::{self, Circumstances, Origin, Pressure, add_gap, renew};
 use crate::partitions::empty::Review;
 use crate::partitions::histories::{History, Scan, Store};
+use crate::partitions::interruptions::Gap;
 use crate::partitions::origins::{Here, Origins};
 use crate::partitions::overtakers::Overtaker;
 use crate::partitions::partition::{Partition, Role};
@@ -125,6 +126,10 @@ impl<H: Host> Partitions<H> {
                 Err(verdict) => return Some((then, verdict)),
             };
             let now = self.seconds();
+            let has_lapsed = self.history.rules.has_lapsed(&topic);
+            if !has_lapsed && partition.interruptions.remove(&topic) {
+                self.end_interruption(run, id, partition, &topic);
+            }
             if let Some(early) = self.early_entry(&partition.store, &topic, &call) {
                 let overtaker = Overtaker { since: now, call, then };
                 let rejected = partition.overtakers.hold(&topic, early, overtaker);
@@ -146,11 +151,46 @@ impl<H: Host> Partitions<H> {
             {
                 self.apply(partition, topic.clone(), next.call, &circumstances, next.then);
             }
+            if has_lapsed && let Some(history) = partition.store.get(&topic) {
+                partition.interruptions.add(now, &topic, history);
+            }
             None
         });
         if let Some((then, verdict)) = refused {
             then(verdict.into());
         }
+    }
+
+    /// Adds the gaps of the interrupted histories that no call has come for.
+    pub(super) fn add_due_gaps(self: &Arc<Self>, id: PartitionId) {
+        self.with_partition(id, |partition| {
+            let Some(run) = partition.run.filter(|_| partition.role == Role::Primary) else {
+                return;
+            };
+            for topic in partition.interruptions.take_due(self.seconds()) {
+                self.end_interruption(run, id, partition, &topic);
+            }
+        });
+    }
+
+    fn end_interruption(
+        self: &Arc<Self>,
+        run: NodeRun,
+        id: PartitionId,
+        partition: &mut Partition,
+        topic: &Topic,
+    ) {
+        if !partition.store.has(topic) {
+            return;
+        }
+        let gap = Gap {
+            now: self.seconds(),
+            unique: self.history.unique(run),
+            is_entry: self.history.cells.is_upgraded(),
+            has_readers: self.history.rules.of(topic).is_some(),
+        };
+        let part = partition.store.with(topic, |history| gap.add_to(topic, history));
+        self.send_records(id, partition.record(gap.now, topic, part.as_ref()));
     }
 
     fn admit(&self, store: &Store, topic: &Topic, call: &Call) -> Result<Pressure, Verdict> {

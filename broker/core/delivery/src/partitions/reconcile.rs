@@ -143,8 +143,10 @@ impl<H: Host> Partitions<H> {
             }
             (Some(named), _) if named.has_failed => Step::Standby(None),
             (_, Some(_)) => return false,
+            // A standby that has just started may not know of the interruptions.
             (Some(named), None)
                 if candidates.first() == Some(&named.run)
+                    && partition.interruptions.is_empty()
                     && (partition.is_swapping || moves(partition.run)) =>
             {
                 partition.is_swapping = true;

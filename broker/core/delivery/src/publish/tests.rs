@@ -35,7 +35,7 @@ fn a_new_process_publishes_only_once_the_others_have_named_their_histories() {
     for version in [VERSION_4, VERSION_5] {
         node.host.commit(&posthorn_cluster::directory::Command::Raise { version });
     }
-    node.rules.set_own(std::iter::empty(), || ());
+    node.rules.set_own(std::iter::empty(), |_| false, || ());
     node.publisher.send(publish("room", ""), node.host.deadline(), None, results.map(Total::err));
     assert_eq!(node.host.sent(), ["rpc"]);
     node.host.reply("rpc", rpc_reply(Verdict::Done));
@@ -48,16 +48,20 @@ fn a_new_process_publishes_only_once_the_others_have_named_their_histories() {
 fn a_history_that_another_node_keeps_is_in_force_during_the_reload_that_drops_it() {
     let node = node(&[HERE, OTHER]);
     let rule = node.rules.of(&group(KEPT)).expect("a history");
-    node.rules.set_own([(group(KEPT), rule)].into_iter(), || ());
+    node.rules.set_own([(group(KEPT), rule)].into_iter(), |_| false, || ());
     node.rules.on_rules(OTHER, Rules { number: 1, all: node.rules.configured(|_| true) });
     let (answer, answers) = std::sync::mpsc::channel();
     let rules = node.rules.clone();
     let mut early = None;
-    node.rules.set_own(std::iter::empty(), || {
-        node.host.lacks_history.store(true, std::sync::atomic::Ordering::SeqCst);
-        std::thread::spawn(move || answer.send(rules.of(&group(KEPT))));
-        early = answers.recv_timeout(std::time::Duration::from_millis(50)).ok();
-    });
+    node.rules.set_own(
+        std::iter::empty(),
+        |_| false,
+        || {
+            node.host.lacks_history.store(true, std::sync::atomic::Ordering::SeqCst);
+            std::thread::spawn(move || answer.send(rules.of(&group(KEPT))));
+            early = answers.recv_timeout(std::time::Duration::from_millis(50)).ok();
+        },
+    );
     assert_eq!(early.or_else(|| answers.recv().ok()), Some(Some(rule)));
 }
 

@@ -24,10 +24,22 @@ pub(super) struct KnownRules {
     /// The rules that this node sends to the others. Their number is 0 until it has its settings.
     pub(super) announced: Rules,
     of_nodes: BTreeMap<NodeId, NodeRules>,
-    /// The patterns of all rules, from any source.
+    /// The patterns of all rules, from any source, and the suspended ones.
     in_force: BTreeSet<Topic>,
+    /// The patterns of the stages that this node cannot serve. No publish bypasses their histories.
+    suspended: BTreeSet<Topic>,
     /// The patterns that have been out of force at some time, the oldest first.
     dropped: VecDeque<Selector>,
+    /// The lapses that have not been reported yet.
+    pub(super) lapses: Vec<Lapse>,
+}
+
+/// Rules of one API that have gone out of force together. Publishes now bypass their histories.
+pub(crate) struct Lapse {
+    pub(crate) api: Arc<str>,
+    dropped: Vec<Selector>,
+    /// The API's rules that stayed in force, or took their place.
+    kept: Vec<Selector>,
 }
 
 pub(super) struct NodeRules {
@@ -45,7 +57,7 @@ pub(super) struct Foreign {
 }
 
 /// The topics to which a rule applies.
-#[derive(PartialEq)]
+#[derive(Clone, PartialEq)]
 pub(super) struct Selector {
     /// The name of this topic's group or user is the source of `pattern`.
     pub(super) topics: Topic,
@@ -90,6 +102,10 @@ impl KnownRules {
         self.of_nodes.retain(|_, node| now < node.seen_at + STOPPED_NODE_GRACE);
     }
 
+    pub(super) fn suspend(&mut self, is_unserved: impl Fn(&Topic) -> bool) {
+        self.suspended = self.in_force.iter().filter(|own| is_unserved(own)).cloned().collect();
+    }
+
     pub(super) fn was_dropped(&self, topic: &Topic) -> bool {
         self.dropped.iter().any(|dropped| dropped.matches(topic))
     }
@@ -105,10 +121,29 @@ impl KnownRules {
             .filter(|rule| patterns.insert(Topic::from(&rule.topics)))
             .filter_map(Foreign::of)
             .collect();
-        self.dropped.extend(self.in_force.difference(&patterns).cloned().filter_map(Selector::of));
+        patterns.extend(self.suspended.iter().cloned());
+        let gone = self.in_force.difference(&patterns).cloned().filter_map(Selector::of);
+        let gone: Vec<_> = gone.collect();
+        let by_api = gone.chunk_by(|one, next| one.topics.api == next.topics.api);
+        self.lapses.extend(by_api.map(|dropped| Lapse::of(dropped, &patterns)));
+        self.dropped.extend(gone);
         self.dropped.drain(..self.dropped.len().saturating_sub(DROPPED_MAX));
         self.in_force = patterns;
         foreign
+    }
+}
+
+impl Lapse {
+    fn of(dropped: &[Selector], in_force: &BTreeSet<Topic>) -> Lapse {
+        let api = dropped[0].topics.api.clone();
+        let kept = in_force.iter().filter(|topics| topics.api == api).cloned();
+        Lapse { dropped: dropped.to_vec(), kept: kept.filter_map(Selector::of).collect(), api }
+    }
+
+    /// Whether the topic has lost its last rule.
+    pub(crate) fn affects(&self, topic: &Topic) -> bool {
+        let matches = |selector: &Selector| selector.matches(topic);
+        self.dropped.iter().any(matches) && !self.kept.iter().any(matches)
     }
 }
 

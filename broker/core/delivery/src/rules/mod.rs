@@ -6,6 +6,8 @@
 //! own rule takes precedence.
 //!
 //! Other nodes learn a new rule within a round trip. A new process asks them before it publishes.
+//!
+//! When the last node drops a rule, each node reports a [`Lapse`] to its own partitions.
 
 mod deferred;
 mod known;
@@ -13,6 +15,7 @@ mod known;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use posthorn_cluster::directory::VERSION_5;
 use posthorn_types::ids::{CellId, NodeRun};
@@ -24,6 +27,7 @@ use crate::host::{BoxThen, Event, Host};
 use crate::peers::Peers;
 use crate::peers::rpc::{HistoryRule, Reply, Rpc, Rules, Verdict};
 use crate::rules::deferred::Deferred;
+pub(crate) use crate::rules::known::Lapse;
 use crate::rules::known::{Foreign, KnownRules, NodeRules};
 use crate::settings::CHANGE_TIMEOUT;
 
@@ -34,6 +38,8 @@ pub struct HistoryRules<H: Host> {
     foreign: RwLock<Vec<Foreign>>,
     /// Spares each publish the lock of `foreign`, which is usually empty.
     has_foreign: AtomicBool,
+    /// Spares each call of a history the lock of `state`, until the first rule is dropped.
+    has_dropped: AtomicBool,
     deferred: Deferred,
     state: Mutex<State>,
 }
@@ -45,6 +51,7 @@ struct State {
     acknowledged: BTreeMap<NodeRun, u64>,
     /// The runs with which an exchange of rules is in flight.
     asking: BTreeSet<NodeRun>,
+    on_lapse: Option<Arc<dyn Fn(Lapse) + Send + Sync>>,
 }
 
 impl<H: Host> HistoryRules<H> {
@@ -54,6 +61,7 @@ impl<H: Host> HistoryRules<H> {
             peers: peers.clone(),
             foreign: RwLock::default(),
             has_foreign: AtomicBool::new(false),
+            has_dropped: AtomicBool::new(false),
             deferred: Deferred::default(),
             state: Mutex::default(),
         })
@@ -90,12 +98,27 @@ impl<H: Host> HistoryRules<H> {
         self.keeps_messages(topic) && !self.state.lock().known.was_dropped(topic)
     }
 
+    /// Whether the topic had a rule, and has none now.
+    pub(crate) fn has_lapsed(&self, topic: &Topic) -> bool {
+        self.has_dropped.load(Ordering::Acquire)
+            && self.of(topic).is_none()
+            && self.state.lock().known.was_dropped(topic)
+    }
+
+    /// The listener gets each lapse in a later turn, even if its rules are back by then.
+    pub(crate) fn listen(&self, on_lapse: impl Fn(Lapse) + Send + Sync + 'static) {
+        self.state.lock().on_lapse = Some(Arc::new(on_lapse));
+    }
+
     /// Takes all rules of [`Host::history`], at the start and for each change. The name of a group or a user is a pattern.
     ///
     /// `serve` makes the host answer with them. Both happen in one step, so a rule that other nodes keep is in force throughout.
+    ///
+    /// A stage that `is_unserved` rejects publishes, so its rules lapse only if it is served without them.
     pub fn set_own(
         self: &Arc<Self>,
         rules: impl Iterator<Item = (Topic, Rule)>,
+        is_unserved: impl Fn(&Topic) -> bool,
         serve: impl FnOnce(),
     ) {
         let all = rules.map(|(topics, Rule { retention, replay })| HistoryRule {
@@ -110,8 +133,10 @@ impl<H: Host> HistoryRules<H> {
             self.deferred.hold();
         }
         state.known.configured = all.collect();
+        state.known.suspend(is_unserved);
         state.known.renew_announcement();
         self.replace_foreign(state.known.collect_foreign(), serve);
+        self.report_lapses(&mut state);
         drop(state);
         self.review();
     }
@@ -168,7 +193,7 @@ impl<H: Host> HistoryRules<H> {
         let runs = self.peers.other_runs();
         let now = self.host.now();
         let mut state = self.state.lock();
-        let State { known, acknowledged, asking } = &mut *state;
+        let State { known, acknowledged, asking, .. } = &mut *state;
         acknowledged.retain(|run, _| runs.contains(run));
         known.expire(now, |run| runs.contains(run));
         if may_ask && known.has_settings() {
@@ -227,6 +252,16 @@ impl<H: Host> HistoryRules<H> {
         let lacking = state.known.collect_foreign();
         if *self.foreign.read() != lacking {
             self.replace_foreign(lacking, || ());
+        }
+        self.report_lapses(state);
+    }
+
+    fn report_lapses(&self, state: &mut State) {
+        for lapse in state.known.lapses.drain(..) {
+            self.has_dropped.store(true, Ordering::Release);
+            if let Some(on_lapse) = state.on_lapse.clone() {
+                self.host.after(Duration::ZERO, move || on_lapse(lapse));
+            }
         }
     }
 

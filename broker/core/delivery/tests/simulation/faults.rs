@@ -106,7 +106,7 @@ impl World {
         );
         let has_orders = !self.has_differing_settings || index != endings::LACKING;
         process.state.lock().has_orders = has_orders;
-        process.delivery.rules.set_own(endings::shared_rules(has_orders), || ());
+        process.delivery.rules.set_own(endings::shared_rules(has_orders), |_| false, || ());
         self.machines[index].process = Some(process);
     }
 

@@ -107,11 +107,16 @@ impl Follows {
 
     /// The topic got its history after the connection had joined. So the client is owed all of it.
     pub(crate) fn adopt(&mut self, audience: &Audience, newest: Position) {
-        if !self.by_topic.contains_key(&newest.topic) {
-            let known = self.requested.after.iter().find(|own| own.topic == newest.topic);
-            let start = Start::After(known.copied().unwrap_or(newest.at(0)));
-            self.by_topic.insert(newest.topic, Follow::new(audience, start, true));
-        }
+        self.adopt_after(audience, newest.at(0));
+    }
+
+    /// Like [`Follows::adopt`], but the client is owed only the messages after `default`, unless it
+    /// has named a position. It can have one if the history was removed and restored.
+    pub(crate) fn adopt_after(&mut self, audience: &Audience, default: Position) {
+        self.by_topic.entry(default.topic).or_insert_with(|| {
+            let known = self.requested.after.iter().find(|own| own.topic == default.topic);
+            Follow::new(audience, Start::After(known.copied().unwrap_or(default)), true)
+        });
     }
 
     /// Applies a backend's `replay` to all topics that have not begun.

@@ -66,15 +66,12 @@ impl<R> Reading<'_, R> {
         message: Option<&Outgoing<'_>>,
     ) -> bool {
         let topic = position.topic;
-        let before = Start::After(position.at(position.offset.saturating_sub(1)));
+        let before = position.at(position.offset.saturating_sub(1));
         let is_value = message.is_some_and(|message| message.post.body.key().is_some());
         if position.epoch != 0 {
             // The topic got its history after the connection had joined.
-            let start = if is_value { Start::After(Position::unknown(topic)) } else { before };
-            self.follows
-                .by_topic
-                .entry(topic)
-                .or_insert_with(|| Follow::new(audience, start, true));
+            let start = if is_value { Position::unknown(topic) } else { before };
+            self.follows.adopt_after(audience, start);
         }
         let Some(follow) = self.follow(topic) else { return false };
         let own = follow.position();
@@ -82,7 +79,7 @@ impl<R> Reading<'_, R> {
         if own.is_some_and(|own| own.epoch == position.epoch && own.offset >= position.offset) {
             return false;
         }
-        let is_next = own.map(Start::After) == Some(before) && (!is_value || follow.is_synced);
+        let is_next = own == Some(before) && (!is_value || follow.is_synced);
         let is_queued = is_next && message.is_none_or(|message| self.queue(message).is_ok());
         if !is_next && keeps_early && position.epoch != 0 {
             self.keep_early(position, message);

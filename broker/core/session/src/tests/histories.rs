@@ -30,6 +30,22 @@ fn messages_that_overtake_the_first_page_are_not_read_again() {
 }
 
 #[test]
+fn a_client_that_joins_without_the_history_is_told_of_a_gap_after_its_position() {
+    let probe = Member::join(ConnectOptions::default());
+    let replay = Replay { after: vec![probe.at(1)], last: None };
+    let mut member = Member::join(ConnectOptions { encoding: Some(&Envelope::Event), replay });
+    member.session.profile.follows_mut().remove(&member.topic.audience);
+    member.publish(3);
+    let asked = member.begin_read();
+    assert_eq!(asked, Start::After(member.at(1)));
+    member.on_page(asked, 2..3);
+    let sent = member.take();
+    let is_right =
+        matches!(&sent[..], [first, last] if first.contains("reset") && last.contains("data: 3"));
+    assert!(is_right, "{sent:?}");
+}
+
+#[test]
 fn only_a_few_messages_wait_for_a_page() {
     let mut member = Member::join(ConnectOptions::default());
     let asked = member.begin_read();

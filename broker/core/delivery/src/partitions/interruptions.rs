@@ -1,0 +1,91 @@
+//! Remembers the histories whose rule has lapsed, until each has a gap that tells its readers.
+//!
+//! While no node has a rule for a topic, publishes bypass its history. If the rule comes back, a
+//! reader with an earlier position must get a reset. The gap is part of the history, so it also
+//! reaches nodes that start later, and never saw the lapse.
+//!
+//! * The primary adds the gap once the history has had no call for a moment, or before its first
+//!   call after the rule is back. Appends that were on their way at the lapse still come before it.
+//! * The standby remembers the same histories until it gets their gaps, in case it takes over.
+//! * Values need no gap, because no value can be published without its rule.
+
+use std::collections::BTreeMap;
+
+use posthorn_types::message::topic::Topic;
+
+use crate::history::entry;
+use crate::partitions::calls::{add_gap, renew};
+use crate::partitions::histories::{History, Store};
+use crate::peers::rpc::Part;
+
+/// How long the gap waits for late calls, in seconds.
+const QUIET_S: u32 = 2;
+/// The gaps of one partition in one review. More could flood its standby.
+const GAPS_MAX: usize = 64;
+
+/// The interrupted histories of a partition, each with the time of its lapse or last late call.
+#[derive(Default)]
+pub(super) struct Interruptions(BTreeMap<Topic, u32>);
+
+/// The facts that a gap needs from outside its history.
+pub(super) struct Gap {
+    pub(super) now: u32,
+    pub(super) unique: u64,
+    /// All nodes know gap entries.
+    pub(super) is_entry: bool,
+    /// The rule is back.
+    pub(super) has_readers: bool,
+}
+
+impl Interruptions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn add(&mut self, now: u32, topic: &Topic, history: &History) {
+        if history.values.is_none() {
+            self.0.insert(topic.clone(), now);
+        }
+    }
+
+    /// Returns whether the history was interrupted.
+    pub(super) fn remove(&mut self, topic: &Topic) -> bool {
+        self.0.remove(topic).is_some()
+    }
+
+    pub(super) fn take_due(&mut self, now: u32) -> Vec<Topic> {
+        let due = self.0.extract_if(.., |_, since| now >= *since + QUIET_S);
+        due.take(GAPS_MAX).map(|(topic, _)| topic).collect()
+    }
+
+    /// Call this at a standby, before it applies a change of its primary.
+    pub(super) fn on_part(&mut self, store: &Store, part: &Part) {
+        if self.is_empty() {
+            return;
+        }
+        let topic = Topic::from(&part.topic);
+        let is_replaced = store.get(&topic).is_none_or(|history| history.epoch != part.epoch);
+        if is_replaced || part.entries.iter().any(entry::is_gap) {
+            self.remove(&topic);
+        }
+    }
+}
+
+impl Gap {
+    /// Returns the change for the standby.
+    pub(super) fn add_to(&self, topic: &Topic, history: &mut History) -> Option<Part> {
+        let was_in_doubt = history.is_in_doubt;
+        // An empty history stays empty, as that of a removed stage must.
+        let part = if self.is_entry && history.size().is_some() {
+            add_gap(topic, history, self.now, self.unique)
+        } else {
+            renew(topic, history, self.unique)
+        };
+        // Without the rule, members cannot read, and would be told that they have missed messages.
+        history.is_in_doubt = was_in_doubt || self.has_readers;
+        part
+    }
+}
+
+#[cfg(test)]
+mod tests;
