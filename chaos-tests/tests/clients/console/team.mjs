@@ -16,11 +16,14 @@ async function isRejected(label, rule) {
   await staysText();
 }
 
+/** Returns the keys of the differences. */
 async function promote(number, to = "prod") {
   await button(stage(page, "dev"), "Promote").click();
   await write(page, "Target stage", to);
   await page.getByText("Checked by 1 node.").waitFor();
+  const keys = await differences(page);
   await confirm(page, "Promote", number, to);
+  return keys;
 }
 
 async function replyOf(name) {
@@ -82,17 +85,18 @@ await editText(page, (text) => text.replace('"prod": {', '"prod": { "connections
 await review(page);
 await confirm(page, "Deploy", 2, "prod");
 await edit("dev");
-await editText(page, (text) => text.replace(`${MARKUP} 1`, "second"));
+await editText(page, (text) => text.replace(`${MARKUP} 1`, "second").replace('"prod": {', '"prod": { "stage_variables": { "a": "b" },'));
 // Looking at another choice loses nothing.
 for (const type of ["MOCK", "HTTP_EVENT"]) await page.getByLabel("Integration type").first().selectOption(type);
 await review(page);
 assert.deepEqual(await differences(page), ["integrations.reply.mock_response.body"]);
 await confirm(page, "Deploy", 3, "dev");
 assert.deepEqual([await replyOf("dev"), await replyOf("prod")], ["second", `${MARKUP} 1`]);
-await promote(4);
+// Like the command, it gives `prod` the same deployment, with that deployment's settings for `prod`.
+assert.deepEqual(await promote(3), ["integrations.reply.mock_response.body", "stages.prod.connections_max", "stages.prod.stage_variables"]);
 assert.equal(await replyOf("prod"), "second");
 const promoted = await download(page, "prod");
-for (const kept of ["key=a-secret", "9223372036854775807", '"__proto__"', '"connections_max": 77']) assert(promoted.includes(kept), kept);
+for (const kept of ["key=a-secret", "9223372036854775807", '"__proto__"', '"a": "b"']) assert(promoted.includes(kept), kept);
 await button(stage(page, "prod"), "Roll back").first().click();
 await confirm(page, "Roll back", 2, "prod");
 assert.equal(await replyOf("prod"), `${MARKUP} 1`);
@@ -107,7 +111,7 @@ await page.getByLabel("JWKS URL").fill(`${forbidden}/keys`);
 await isRejected("JWKS URL", /backends/);
 await page.getByLabel("JWKS URL").fill(`${granted}/keys`);
 await review(page);
-await confirm(page, "Deploy", 5, "dev");
+await confirm(page, "Deploy", 4, "dev");
 await button(stage(page, "dev"), "Roll back").first().click();
 await button(page.getByRole("dialog"), "Roll back").click();
 await page.getByLabel("Roll back anyway").and(page.locator(":focus")).check();
@@ -116,7 +120,7 @@ await fitsOnPhone(page);
 await confirm(page, "Roll back", 3, "dev");
 assert.equal(await replyOf("dev"), "second");
 // No document lists this stage.
-await promote(6, "test");
+await promote(5, "test");
 assert.equal(await replyOf("test"), "second");
 await fitsOnPhone(page);
 await edit("dev");

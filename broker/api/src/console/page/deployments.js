@@ -44,6 +44,6 @@ export async function withStage(settings, { api, from, to, keepsOwn }) {
   if (live && format(entry) === format(listed)) return { settings };
   const extended = copy(settings);
   set(extended, ['stages', to], entry ?? {});
-  if (live) return { settings: extended, remark: `The stage ${to} keeps its own variables and limits.` };
-  return { settings: extended, remark: `The new stage ${to} gets ${entry ? `the variables and limits of ${from}` : 'the default settings'}.` };
+  if (live) return { settings: extended, remark: `The stage ${to} keeps its current settings, such as its variables and limits.` };
+  return { settings: extended, remark: `The new stage ${to} gets ${entry ? `the settings of ${from}` : 'the default settings'}.` };
 }

@@ -36,15 +36,14 @@ const promote = async (api, { name: from, deployment }) => {
   const known = new Set([...api.stages.map((/** @type {Answer} */ { name }) => name), ...keysOf(source.stages), 'prod']);
   const others = [...known].filter((name) => name !== from);
   const content = [
-    h('p', { class: 'faint' }, `Another stage gets the routes, integrations and authorizer of ${from}. It is created if it does not exist.`),
+    h('p', { class: 'faint' }, `Another stage gets deployment ${deployment}, with the settings that this deployment has for that stage. The stage is created if it does not exist.`),
     field('Target stage', 'to', { value: others[0], list: 'stages', required: true, autofocus: true, autocomplete: 'off', autocapitalize: 'off' }),
     h('datalist', { id: 'stages' }, others.map((value) => h('option', { value }))),
-    api.stages.length > 1 && h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'keepsOwn', checked: true }), 'Keep its current variables and limits'),
   ];
   const answer = await ask({ title: `Promote ${from}`, action: 'Review', content, submit: async (values) => values });
   const to = answer?.to.trim();
   if (!to) return;
-  const { settings, remark } = await withStage(source, { api, from, to, keepsOwn: !!answer?.keepsOwn });
+  const { settings, remark } = await withStage(source, { api, from, to });
   const request = settings === source ? { deployment } : { document: documentOf(api.apiId, settings) };
   await change(api, { ...request, stages: [to] },
     { title: `Promote ${from} to ${to}`, action: 'Promote', remark, note: `Promoted from ${from} (deployment ${deployment})` });
