@@ -1,7 +1,7 @@
 //! Removes secrets from the errors and warnings of a document, which pipelines write to their logs.
 //!
-//! No rule quotes a secret setting. But a missing space or colon can make a secret part of a key,
-//! or of a value that the parser quotes.
+//! A rule may quote an invalid address with its query. A missing space or colon can also make a
+//! secret part of a key, or of a value that the parser quotes.
 
 use crate::error::ConfigError;
 
@@ -10,6 +10,7 @@ const SETTINGS: [&str; 3] = ["_uri", "request_parameters", "stage_variables"];
 /// The parser's rules that go on with a quotation.
 const QUOTING_RULES: [&str; 4] =
     ["invalid type: string \"", "invalid value: string \"", "unknown field `", "unknown variant `"];
+const QUOTES: [char; 2] = ['`', '"'];
 
 pub(super) fn without_secrets(error: &ConfigError) -> ConfigError {
     let is_of_secret = SETTINGS.iter().any(|setting| error.key.ends_with(setting));
@@ -20,7 +21,16 @@ pub(super) fn without_secrets(error: &ConfigError) -> ConfigError {
         Some([before, quoted, after]) => format!("{before}{}{after}", cut(quoted)),
         None => error.rule.clone(),
     };
-    let rule = rule.split_inclusive([' ', '`', '"']).map(without_query).collect();
+    let has_address =
+        |text: &str| if is_of_secret { !text.is_empty() } else { text.contains("://") };
+    let part = |text: &str| match text.split_once('?') {
+        Some((address, query)) if has_address(address) => {
+            let end = query.trim_end_matches(QUOTES).len();
+            format!("{address}…{}", &query[end..])
+        }
+        _ => text.to_owned(),
+    };
+    let rule = rule.split_inclusive(QUOTES).map(part).collect();
     ConfigError { key: cut(&error.key), rule, ..error.clone() }
 }
 
@@ -45,15 +55,6 @@ fn cut(text: &str) -> String {
     let literal = text.find("\"'");
     let end = names.chain(query).chain(literal).min();
     end.map_or_else(|| text.to_owned(), |end| format!("{}…", &text[..end]))
-}
-
-/// `word` ends with its delimiter.
-fn without_query(word: &str) -> String {
-    let Some((address, query)) = word.split_once('?').filter(|(own, _)| own.contains("://")) else {
-        return word.to_owned();
-    };
-    let delimiter = &query[query.trim_end_matches([' ', '`', '"']).len()..];
-    format!("{address}…{delimiter}")
 }
 
 #[cfg(test)]
@@ -104,9 +105,13 @@ mod tests {
     }
 
     #[test]
-    fn a_url_in_the_wrong_place_loses_only_its_query() {
+    fn an_invalid_address_loses_only_its_query() {
         let url = "'http://c/?key=sesame'";
+        let action = "'arn:aws:apigateway:eu-west-1:sns:action/Publish?key=sesame'";
         for wrong in [
+            format!(
+                "integrations: {{ b: {{ integration_type: AWS, integration_uri: {action} }} }}"
+            ),
             format!("integrations: {{ b: {url} }}"),
             format!("integrations: {{ b: {{ integration_type: {url} }} }}"),
             format!("routes: {{ b: {{ target: {url} }} }}"),
