@@ -8,6 +8,7 @@
 mod filters;
 mod instructions;
 mod messages;
+mod models;
 mod selections;
 mod templates;
 
@@ -89,7 +90,7 @@ fn grows_in_proportion(size: usize, cost_at: impl Fn(usize) -> Result<Cost, Stri
     large.is_within(limit).map_err(|_| format!("ten times the size: from {small:?} to {large:?}"))
 }
 
-/// What may be used before the budget ends the work. A step is a nanosecond in an optimized build,
+/// The highest cost before the budget ends the work. A step is a nanosecond in an optimized build,
 /// but most libraries are not optimized here.
 fn limit_of(budget: Budget) -> Cost {
     let steps = budget.steps();
