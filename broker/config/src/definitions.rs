@@ -168,7 +168,7 @@ fn normalize(name: &str, schema: &Value, value: &mut Value, folder: &Path) {
         secret.mask(value, &mut 0);
     } else if let ("schema_file", Some(file)) = (name, value.as_str()) {
         let text = source::text_of(&folder.join(file)).unwrap_or_default();
-        let parsed = serde_json::from_str(&text).or_else(|_| crate::yaml::parse(&text));
+        let parsed = serde_json::from_str(&text).or_else(|_| crate::yaml::parse_tree(&text));
         *value = parsed.unwrap_or_default();
     } else if name.ends_with("_file")
         || name.ends_with("_files")

@@ -391,7 +391,7 @@ pub(super) fn is_yaml_file_of(folder: &Path, file: &Path) -> bool {
 }
 
 fn parse(file: &Path, text: &str) -> Result<Value, ConfigError> {
-    yaml::parse(text).map_err(|YamlError { place, rule }| ConfigError {
+    yaml::parse_tree(text).map_err(|YamlError { place, rule }| ConfigError {
         place,
         ..ConfigError::rule(file, "", rule)
     })

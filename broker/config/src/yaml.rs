@@ -6,6 +6,7 @@
 use std::fmt;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
 use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::{Error, Location, MessageFormatter, Options, Spanned, UserMessageFormatter};
 
@@ -27,6 +28,9 @@ const REMEDIES: &[(&str, &str)] = &[
     ("unexpected character", "put the value in quotes"),
     ("anchor or alias", "put a value that begins with * or & in quotes"),
 ];
+
+/// The keywords of JSON Schema whose lists have names or values.
+const WORD_LISTS: [&str; 3] = ["enum", "required", "dependencies"];
 
 /// A text is not one valid YAML document.
 #[derive(Debug)]
@@ -62,6 +66,55 @@ impl std::error::Error for YamlError {}
 /// Parses the only document that is not empty. A text without one is null.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
     parse_with(text, serde_saphyr::options! { with_snippet: false })
+}
+
+/// Like [`parse`], for a text that may contain schemas.
+///
+/// Settings accept the booleans of YAML 1.1, such as `yes` and `n`. But in a schema's lists, these
+/// are names and values, as in `required: [x, y]`.
+pub fn parse_tree(text: &str) -> Result<Value, YamlError> {
+    let mut tree = parse(text)?;
+    if WORD_LISTS.iter().any(|keyword| text.contains(keyword)) {
+        let options = serde_saphyr::options! { with_snippet: false, strict_booleans: true };
+        if let Ok(strict) = parse_with(text, options) {
+            restore_words(&mut tree, &strict, None);
+        }
+    }
+    Ok(tree)
+}
+
+/// `keyword` is the one of [`WORD_LISTS`] that `tree` is the value of.
+fn restore_words(tree: &mut Value, strict: &Value, keyword: Option<&str>) {
+    match (tree, strict) {
+        (Value::Object(members), Value::Object(strict)) => {
+            for (name, member) in members {
+                let own = WORD_LISTS.into_iter().find(|keyword| keyword == name);
+                // Its lists are one level deeper.
+                let inherited = keyword.filter(|keyword| *keyword == "dependencies");
+                let keyword = if member.is_array() { inherited.or(own) } else { own };
+                restore_words(member, strict.get(name).unwrap_or(&Value::Null), keyword);
+            }
+        }
+        (Value::Array(items), Value::Array(strict)) => {
+            let mut booleans = Vec::new();
+            for (item, written) in items.iter_mut().zip(strict) {
+                match written.as_str().filter(|_| item.is_boolean() && keyword.is_some()) {
+                    // An author may mean either by `yes` or `on`, so both match.
+                    Some(word) if word.len() > 1 && keyword == Some("enum") => {
+                        booleans.push(std::mem::replace(item, written.clone()));
+                    }
+                    Some(_) => item.clone_from(written),
+                    None => restore_words(item, written, None),
+                }
+            }
+            for boolean in booleans {
+                if !items.contains(&boolean) {
+                    items.push(boolean);
+                }
+            }
+        }
+        _ => (),
+    }
 }
 
 /// Like [`parse`], for another dialect of YAML.
@@ -155,4 +208,28 @@ fn rule_of(error: &Error) -> String {
 fn with_remedy(rule: &str) -> String {
     let found = REMEDIES.iter().find(|(part, _)| rule.contains(part));
     found.map_or_else(|| rule.to_owned(), |(_, remedy)| format!("{rule}: {remedy}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_lists_of_a_schema_keep_their_words() {
+        let text = "tls: yes\nflags: [on, n]\nrequired: [x, y, no]\ndependencies: { y: [n] }\n\
+            anyOf: [{ enum: [x, y, true] }, { enum: [on, off], uniqueItems: no }]\n";
+        let expected = json!({
+            "tls": true,
+            "flags": [true, false],
+            "required": ["x", "y", "no"],
+            "dependencies": { "y": ["n"] },
+            "anyOf": [
+                { "enum": ["x", "y", true] },
+                { "enum": ["on", "off", true, false], "uniqueItems": false },
+            ],
+        });
+        assert_eq!(parse_tree(text).unwrap(), expected);
+    }
 }

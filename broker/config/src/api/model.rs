@@ -49,7 +49,12 @@ pub(super) fn validate(
             return Err(Fault::new(place, rule));
         }
         let (key, schema) = model.schema(&place, context.fence)?;
-        match Model::compile_within(&schema, context.pattern_bytes_max) {
+        let compiled = Model::compile_within(&schema, context.pattern_bytes_max);
+        if let Some(excess) = compiled.as_ref().ok().and_then(Model::excess) {
+            let rule = format!("no message can match this model, because {excess}: simplify it");
+            context.findings.warn(Fault::new(&*key, rule));
+        }
+        match compiled {
             Err(ModelError::Schema { .. }) if is_lenient => Ok(Model::UNUSABLE),
             compiled => compiled.map_err(|error| Fault::new(key, error.to_string())),
         }
@@ -101,7 +106,7 @@ pub(crate) fn read(path: &Path) -> Result<Value, String> {
     let text = text_of(path).map_err(|error| error.to_string())?;
     match path.extension().is_some_and(|extension| extension == "json") {
         true => serde_json::from_str(&text).map_err(|error| error.to_string()),
-        false => crate::yaml::parse(&text).map_err(|error| error.to_string()),
+        false => crate::yaml::parse_tree(&text).map_err(|error| error.to_string()),
     }
 }
 

@@ -211,7 +211,7 @@ pub(super) fn members(value: &Value) -> impl Iterator<Item = (&String, &Value)> 
 fn tree_of(id: &str, text: &str) -> Result<Value, Fault> {
     let fault = |rule: String| Err(Fault::new("document", rule));
     // Not all JSON is YAML, but only the parser for YAML notices a duplicate key.
-    let tree: Value = match (serde_json::from_str(text), yaml::parse(text)) {
+    let tree: Value = match (serde_json::from_str(text), yaml::parse_tree(text)) {
         (_, Err(error)) if error.rule.starts_with(DUPLICATE_KEY) => {
             return fault(error.to_string());
         }
