@@ -11,3 +11,4 @@ pub mod old_names;
 pub mod probed;
 pub mod striped_sum;
 pub mod text_file;
+pub mod workload;

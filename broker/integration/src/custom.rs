@@ -5,6 +5,7 @@ use posthorn_api_gateway::event::fields::Fields;
 use posthorn_api_gateway::event::proxy::Event;
 use posthorn_api_gateway::mapping::custom::{CustomError, CustomMapping, Outgoing, mock_status};
 use posthorn_api_gateway::mapping::facts::Facts;
+use posthorn_base::workload::Workload;
 use posthorn_config::api::CustomBackend;
 use posthorn_types::connection::message::Message;
 
@@ -28,11 +29,12 @@ pub(super) async fn call(
     clients: &Clients,
     backend: &CustomBackend,
     mapping: &CustomMapping,
+    workload: &Workload,
     event: &Event<'_>,
     caller: Caller<'_>,
 ) -> Result<Answer, CallError> {
     let facts = Facts::of(event);
-    let outgoing = mapping.request.outgoing(&facts, event.message());
+    let outgoing = workload.run(|| mapping.request.outgoing(&facts, event.message())).await;
     let outgoing = outgoing.map_err(|error| not_sent(&error))?;
     let answered = send(clients, backend, event, outgoing, caller).await?;
     let Answered { status, headers, body, failure } = answered;
@@ -43,8 +45,9 @@ pub(super) async fn call(
     let fields = Fields::of_headers(headers.iter().map(|(name, value)| (&**name, &**value)));
     let reply = match event {
         Event::Disconnect(_) => None,
-        Event::Connect(_) | Event::Message(_) => mapping
-            .reply(&facts, status, &fields, &body)
+        Event::Connect(_) | Event::Message(_) => workload
+            .run(|| mapping.reply(&facts, status, &fields, &body))
+            .await
             .map_err(|error| CallError::BadAnswer(error.to_string()))?,
     };
     match (reply, failure) {

@@ -40,6 +40,7 @@ use posthorn_api_gateway::event::proxy::Event;
 use posthorn_api_gateway::mapping::facts::Facts;
 use posthorn_api_gateway::mapping::parameters::{Mapped, RequestParameters};
 use posthorn_api_gateway::media_type::{DATA_TYPE_HEADER, MediaType};
+use posthorn_base::workload::Workload;
 use posthorn_config::api::{CustomBackend, HttpAddress, IntegrationKind, IntegrationSettings};
 use posthorn_config::aws::AwsSettings;
 use posthorn_runtime::telemetry::{Called, GaugeGuard, Metrics};
@@ -80,6 +81,8 @@ pub struct Integration {
     concurrency_max: usize,
     limiter: ConcurrencyLimiter,
     share: SocketShare,
+    /// Its templates, and the models of its routes.
+    pub workload: Workload,
     metrics: Arc<Metrics>,
 }
 
@@ -220,6 +223,7 @@ impl Integration {
             timeout: settings.timeout,
             concurrency_max: settings.limits.concurrency_max,
             share: clients.egress.share(),
+            workload: Workload::default(),
             limiter: ConcurrencyLimiter::new(settings.limits, metrics.integrations.waiting.clone()),
             metrics,
         }
@@ -309,7 +313,7 @@ impl Integration {
                 Box::pin(cloud_event::call(clients.http_target(address), keys, event, caller)).await
             }
             IntegrationKind::Custom { backend, mapping } => {
-                Box::pin(custom::call(clients, backend, mapping, event, caller)).await
+                Box::pin(custom::call(clients, backend, mapping, &self.workload, event, caller)).await
             }
             IntegrationKind::Grpc { uri } => {
                 let grpc = self.grpc.get_or_init(|| Grpc::new(uri, &clients.egress));

@@ -29,6 +29,7 @@ mod disks;
 mod drain_under_load;
 mod drains;
 mod events;
+mod expensive_messages;
 mod files;
 mod first_configuration;
 mod first_light;

@@ -16,6 +16,7 @@ use posthorn_api_gateway::route::error_frame::{ErrorFrame, client_request_id};
 use posthorn_api_gateway::route::table::{RouteKey, Selected};
 use posthorn_base::batch;
 use posthorn_base::ids::{random, request};
+use posthorn_base::workload::Deferral;
 use posthorn_config::api::BinaryMessages;
 use posthorn_delivery::owner_check::OwnerCheck;
 use posthorn_integration::{Answer, CallError, Gate, cloud_event};
@@ -100,9 +101,13 @@ impl Inbound {
                 Rejected::Throttled(&cause),
             );
         }
-        let validation_error =
-            route.request_models.as_ref().and_then(|models| models.validate_message(message).err());
-        if let Some(validation_error) = validation_error {
+        let workload = &route.integration.workload;
+        if let Some(deferral) = workload.defer() {
+            let call = MessageCall::new(self, stage, key, route, in_flight);
+            tokio::spawn(MessageCall { deferral: Some(deferral), ..call }.run());
+        } else if let Some(models) = &route.request_models
+            && let Err(validation_error) = workload.run_now(|| models.validate_message(message))
+        {
             let rejected = Rejected::Invalid(&validation_error);
             refuse(Some(stage), Some(key), &in_flight, metrics, rejected);
         } else if let Some(answer) = route.integration.answer_now(&handle.info, Some(message)) {
@@ -133,21 +138,7 @@ impl Inbound {
         route: &Route,
         in_flight: InFlight,
     ) {
-        let handle = &in_flight.handle;
-        let span = begin_span();
-        let call = MessageCall {
-            inbound: self.clone(),
-            stage: stage.clone(),
-            key: key.to_owned(),
-            route: route.clone(),
-            origin: next_origin(handle),
-            gate: Arc::new(OwnerGate(OwnerCheck::of_call(handle))),
-            place: (!route.is_concurrent).then(|| in_flight.take_place()),
-            request: request(span.context()),
-            span,
-            in_flight,
-        };
-        batch::spawn(call.run());
+        batch::spawn(MessageCall::new(self, stage, key, route, in_flight).run());
     }
 }
 
@@ -164,9 +155,35 @@ struct MessageCall {
     request: Request,
     span: TraceSpan,
     in_flight: InFlight,
+    /// Set if the message is not validated yet, because that or its templates may be expensive.
+    deferral: Option<Deferral>,
 }
 
 impl MessageCall {
+    fn new(
+        inbound: &Arc<Inbound>,
+        stage: &Arc<Stage>,
+        key: &str,
+        route: &Route,
+        in_flight: InFlight,
+    ) -> MessageCall {
+        let handle = &in_flight.handle;
+        let span = begin_span();
+        MessageCall {
+            inbound: inbound.clone(),
+            stage: stage.clone(),
+            key: key.to_owned(),
+            route: route.clone(),
+            origin: next_origin(handle),
+            gate: Arc::new(OwnerGate(OwnerCheck::of_call(handle))),
+            place: (!route.is_concurrent).then(|| in_flight.take_place()),
+            request: request(span.context()),
+            span,
+            in_flight,
+            deferral: None,
+        }
+    }
+
     async fn run(mut self) {
         if let Some(place) = &mut self.place {
             tokio::select! {
@@ -193,6 +210,19 @@ impl MessageCall {
                 reply_error(in_flight, &route.metrics, ErrorFrame::InternalServerError(request.id));
             }
             return;
+        }
+        if self.deferral.is_some()
+            && let Some(models) = &route.request_models
+            && let Err(error) =
+                route.integration.workload.run(|| models.validate_message(message)).await
+        {
+            return refuse(
+                Some(stage),
+                Some(key),
+                in_flight,
+                &route.metrics,
+                Rejected::Invalid(&error),
+            );
         }
         let client = handle.read(|session| ClientFacts::new(&session.profile, &handle.info));
         let event = Event::Message(MessageEvent {
