@@ -26,7 +26,6 @@ async fn valid_and_invalid_trees_get_their_results_in_order() {
         assert_eq!(client.text().await, "hello", "{shape:?}");
         assert_eq!(client.json().await["message"], "Bad request body", "{shape:?}");
     }
-    assert_eq!(cluster.await_failures(0, 1).await[0].1, "$default");
 }
 
 fn tree(depth: usize, width: usize, leaf: &str) -> Value {

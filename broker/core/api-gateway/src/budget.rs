@@ -11,8 +11,8 @@ const SELECTION_STEPS_MAX: u64 = 8_000_000;
 const BYTES_MAX: usize = 12 << 20;
 /// A backend's reply can be much larger than a message. It gets the limits once for each part of
 /// this size, up to a maximum.
-const BODY_PART_BYTES: usize = 512 * 1024;
-const BODY_PARTS_MAX: usize = 8;
+const BODY_PART_BYTES: usize = 256 * 1024;
+const BODY_PARTS_MAX: usize = 16;
 
 /// The steps and the memory that are left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

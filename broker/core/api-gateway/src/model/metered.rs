@@ -15,7 +15,10 @@ const STRING_BYTES_PER_STEP: usize = 4;
 const LENGTH_BYTES_PER_STEP: usize = 128;
 /// The library may remember the result of a recursive schema for each list and object.
 const MEMO_STEPS: usize = 16;
-/// A division of decimal fractions may need long arithmetic.
+/// The library divides decimal fractions as integers of 38 digits, of which 17 may be significant.
+/// Beyond that, it needs long arithmetic.
+const SHORT_DIVISION_DIGITS_MAX: f64 = 20.0;
+const SHORT_DIVISION_STEPS: usize = 4;
 const DIVISION_STEPS_PER_DIGIT: f64 = 16.0;
 
 /// Selects these types in the library.
@@ -93,7 +96,10 @@ impl<'a> Node<'a, MeteredJson> for Metered<'a> {
         let number = self.look().as_number()?;
         if let Some(divisor) = self.meter.outline.divisor_digits {
             let digits = digits(number) + divisor;
-            self.meter.charge((digits * DIVISION_STEPS_PER_DIGIT) as usize);
+            self.meter.charge(SHORT_DIVISION_STEPS);
+            if digits > SHORT_DIVISION_DIGITS_MAX {
+                self.meter.charge((digits * DIVISION_STEPS_PER_DIGIT) as usize);
+            }
         }
         Some(number)
     }

@@ -3,8 +3,8 @@
 //! Invariants:
 //!
 //! * A schema is self-contained: it cannot refer to other documents.
-//! * A validation takes at most [`STEPS_MIN`] steps, and [`STEPS_PER_BYTE`] for each byte of the
-//!   message, whatever the schema. Its memory and its stack are limited, too.
+//! * A validation takes at most [`STEPS_MIN`] steps, or [`STEPS_PER_BYTE`] for each byte of a
+//!   large message, whatever the schema. Its memory and its stack are limited, too.
 //!
 //! Checked by `invalid_and_unsupported_schemas_are_rejected`,
 //! `expensive_messages_get_an_error` and `circular_schemas_do_not_loop_forever`.
@@ -42,8 +42,8 @@ pub const SCHEMA_BYTES_MAX: usize = 32 * 1024;
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 /// Each thread keeps a DFA of this size for each pattern of `patternProperties`.
 const NAME_DFA_BYTES_MAX: usize = 32 * 1024;
-pub const STEPS_MIN: usize = 1_000_000;
-pub const STEPS_PER_BYTE: usize = 24;
+pub const STEPS_MIN: usize = 4_000_000;
+pub const STEPS_PER_BYTE: usize = 32;
 /// The memory of all errors that the library collects to explain one message.
 const ERRORS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The library's stack frames are much larger while it collects errors.
@@ -176,7 +176,7 @@ impl Compiled {
     fn validate(&self, value: &Value, text_bytes: usize) -> Result<(), ValidationError> {
         let Compiled { validator, outline, .. } = self;
         let mut limits = Limits {
-            steps: STEPS_MIN + STEPS_PER_BYTE * text_bytes,
+            steps: STEPS_MIN.max(STEPS_PER_BYTE * text_bytes),
             // An error may also copy a path or a string of the message.
             errors: ERRORS_BYTES_MAX / (outline.error_bytes + text_bytes),
         };

@@ -15,8 +15,10 @@ use crate::model::pattern::{Pattern, Patterns};
 
 /// These apply their subschemas to the same value.
 const SAME_VALUE: [&str; 7] = ["allOf", "anyOf", "oneOf", "not", "if", "then", "else"];
-/// A subschema with one of these always looks at the value.
-const LOOKING: [&str; 3] = ["type", "enum", "pattern"];
+/// A subschema with one of these looks at the value before it applies others.
+const LOOKING: [&str; 2] = ["type", "enum"];
+/// To compile these, the library follows every path through the subschemas beside them.
+const UNEVALUATED: [&str; 2] = ["unevaluatedItems", "unevaluatedProperties"];
 const DYNAMIC_REFERENCES: [&str; 2] = ["$dynamicRef", "$recursiveRef"];
 const DYNAMIC_ANCHORS: [&str; 2] = ["$dynamicAnchor", "$recursiveAnchor"];
 /// The other keywords with a subschema or a list of them, and those with subschemas by name.
@@ -36,6 +38,7 @@ const NAMED: [&str; 6] =
 /// Limits for the paths through blind subschemas. The library needs a stack frame for each level.
 const CHAIN_MAX: usize = 1024;
 const BLIND_VISITS_MAX: usize = 1_000_000;
+const UNEVALUATED_VISITS_MAX: usize = 2000;
 const BLIND_VISITS_PER_STEP: usize = 4;
 /// Of one compiled schema, without its patterns.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -67,7 +70,7 @@ pub(super) struct Outline {
 pub enum Excess {
     #[error("it has a chain of more than {CHAIN_MAX} references or combinations")]
     Chain,
-    #[error("its references and combinations form more than {BLIND_VISITS_MAX} paths")]
+    #[error("its references and combinations form too many paths")]
     Paths,
     #[error("it would need more than {} MiB of memory", BYTES_MAX >> 20)]
     Memory,
@@ -86,7 +89,10 @@ struct Subschema<'a> {
     contents: &'a Value,
     /// The subschemas that it applies to the same value.
     applied: Vec<usize>,
+    /// Those that it applies only if the value has a certain member.
+    dependent: Vec<usize>,
     is_blind: bool,
+    has_unevaluated: bool,
 }
 
 struct Place<'a> {
@@ -121,7 +127,7 @@ impl Outline {
         let mut name_patterns = BTreeMap::new();
         while let Some((index, place)) = graph.unvisited.pop() {
             let Some(keywords) = graph.subschemas[index].contents.as_object() else { continue };
-            graph.subschemas[index].applied = graph.add_parts(keywords, &place);
+            graph.add_parts(index, keywords, &place);
             outline.count(keywords, place.path_bytes + place.resolver.base_uri().as_str().len())?;
             let sources = keywords.get("patternProperties").and_then(Value::as_object);
             for source in sources.into_iter().flat_map(Map::keys) {
@@ -134,6 +140,7 @@ impl Outline {
         graph.link_dynamic_references();
         let mut walk = Walk::new(&graph.subschemas);
         let dead_ends = walk.dead_ends_max()?;
+        outline.bytes += Walk::new(&graph.subschemas).unevaluated_bytes()?;
         outline.chain = walk.chain;
         outline.look_steps = 1 + walk.chain * (1 + dead_ends) / BLIND_VISITS_PER_STEP;
         Ok(outline)
@@ -167,15 +174,20 @@ impl<'a> Graph<'a> {
             let has = |keyword: &&str| contents.get(keyword).is_some();
             // Draft 4 ignores the keywords beside a reference.
             let is_blind = has(&"$ref") || !LOOKING.iter().any(has);
+            let is_early = matches!(place.draft, Draft::Draft4 | Draft::Draft6 | Draft::Draft7);
             self.unvisited.push((self.subschemas.len(), place));
-            self.subschemas.push(Subschema { contents, applied: Vec::new(), is_blind });
+            self.subschemas.push(Subschema {
+                contents,
+                applied: Vec::new(),
+                dependent: Vec::new(),
+                is_blind,
+                has_unevaluated: !is_early && UNEVALUATED.iter().any(has),
+            });
             self.subschemas.len() - 1
         })
     }
 
-    /// Returns the parts that apply to the same value.
-    fn add_parts(&mut self, keywords: &'a Map<String, Value>, place: &Place<'a>) -> Vec<usize> {
-        let mut applied = Vec::new();
+    fn add_parts(&mut self, parent: usize, keywords: &'a Map<String, Value>, place: &Place<'a>) {
         for (keyword, value) in keywords {
             let is_reference = keyword == "$ref" || DYNAMIC_REFERENCES.contains(&keyword.as_str());
             if is_reference
@@ -184,7 +196,8 @@ impl<'a> Graph<'a> {
             {
                 let (contents, resolver, draft) = target.into_inner();
                 let place = Place { resolver, draft, path_bytes: reference.len() };
-                applied.push(self.add(contents, place));
+                let index = self.add(contents, place);
+                self.subschemas[parent].applied.push(index);
             }
             for (name_bytes, contents) in parts(keyword, value) {
                 let draft = place.draft.detect(contents);
@@ -193,11 +206,12 @@ impl<'a> Graph<'a> {
                 let path_bytes = place.path_bytes + keyword.len() + name_bytes + 2;
                 let index = self.add(contents, Place { resolver, draft, path_bytes });
                 if SAME_VALUE.contains(&keyword.as_str()) {
-                    applied.push(index);
+                    self.subschemas[parent].applied.push(index);
+                } else if keyword.starts_with("dependen") {
+                    self.subschemas[parent].dependent.push(index);
                 }
             }
         }
-        applied
     }
 
     /// A subschema may name a later draft, where such a reference can lead to any of these anchors.
@@ -238,25 +252,53 @@ impl<'a> Walk<'a> {
             if self.visits > BLIND_VISITS_MAX {
                 return Err(Excess::Paths);
             }
-            let Subschema { applied, is_blind, contents } = &self.subschemas[next];
+            let Subschema { applied, is_blind, contents, .. } = &self.subschemas[next];
             if *is_blind && !self.is_on_path[next] {
-                let is_dead_end = applied.is_empty() && !looks_at_objects(contents);
+                let is_dead_end = applied.is_empty() && !looks_at_last(contents);
                 dead_ends += usize::from(is_dead_end) + self.below(next, chain + 1)?;
             }
         }
         self.is_on_path[index] = false;
         Ok(dead_ends)
     }
+
+    fn unevaluated_bytes(&mut self) -> Result<usize, Excess> {
+        let mut bytes = 0;
+        for (index, subschema) in self.subschemas.iter().enumerate() {
+            if subschema.has_unevaluated {
+                bytes += self.bytes_of_all_paths(index)?;
+            }
+        }
+        if bytes > BYTES_MAX { Err(Excess::Memory) } else { Ok(bytes) }
+    }
+
+    fn bytes_of_all_paths(&mut self, index: usize) -> Result<usize, Excess> {
+        self.visits += 1;
+        if self.visits > UNEVALUATED_VISITS_MAX {
+            return Err(Excess::Paths);
+        }
+        let Subschema { contents, applied, dependent, .. } = &self.subschemas[index];
+        let mut bytes = KEYWORD_BYTES + bytes_of(contents);
+        self.is_on_path[index] = true;
+        for &next in applied.iter().chain(dependent) {
+            if !self.is_on_path[next] {
+                bytes += self.bytes_of_all_paths(next)?;
+            }
+        }
+        self.is_on_path[index] = false;
+        Ok(bytes)
+    }
 }
 
-/// Branches often name only the members that they need.
-fn looks_at_objects(contents: &Value) -> bool {
+/// Whether a subschema that applies no others looks at the value. Branches often have no `type`.
+fn looks_at_last(contents: &Value) -> bool {
     let has_names = |keyword| match contents.get(keyword) {
         Some(Value::Array(names)) => !names.is_empty(),
         Some(Value::Object(names)) => !names.is_empty(),
         _ => false,
     };
-    contents.get("$ref").is_none() && (has_names("required") || has_names("properties"))
+    let looks = has_names("required") || has_names("properties") || contents["pattern"].is_string();
+    looks && contents.get("$ref").is_none()
 }
 
 /// The subschemas of a keyword, each with the length of its name or index.

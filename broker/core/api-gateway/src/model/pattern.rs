@@ -13,8 +13,7 @@ use posthorn_types::sync::Mutex;
 use regex_automata::Input;
 use regex_automata::hybrid::LazyStateID;
 use regex_automata::hybrid::dfa::{Cache, DFA};
-use regex_automata::nfa::thompson::pikevm::PikeVM;
-use regex_automata::nfa::thompson::{self, NFA, WhichCaptures};
+use regex_automata::nfa::thompson::{self, NFA, State, WhichCaptures};
 use serde_json::Value;
 
 use crate::model::meter::Meter;
@@ -27,6 +26,8 @@ const TEXT_BYTES_PER_STEP: usize = 4;
 const MEMORY_BYTES_PER_STEP: usize = 2;
 /// For a new transition, besides its states.
 const TRANSITION_STEPS: usize = 16;
+/// For `\b`, which looks up two characters.
+const LOOK_STEPS: usize = 3;
 /// The library's own form of a pattern, with the caches of several threads.
 const LIBRARY_BYTES_MIN: usize = 256 * 1024;
 const LIBRARY_MULTIPLE: usize = 8;
@@ -138,7 +139,7 @@ impl Pattern {
         });
         match built.search(dfa, text, meter) {
             Some(is_match) => (is_match, built.width),
-            None => (search_slowly(dfa.get_nfa(), text, meter), dfa.get_nfa().states().len()),
+            None => search_without_dfa(dfa.get_nfa(), text, meter),
         }
     }
 }
@@ -200,7 +201,7 @@ impl<'a> Keyword<'a, MeteredJson> for Arc<Pattern> {
 }
 
 fn automaton(source: &str, bytes_max: usize) -> Option<Matcher> {
-    let config = thompson::Config::new().which_captures(WhichCaptures::Implicit);
+    let config = thompson::Config::new().which_captures(WhichCaptures::None);
     let nfa =
         NFA::compiler().configure(config.nfa_size_limit(Some(bytes_max))).build(source).ok()?;
     // Only the meter limits the DFA.
@@ -209,8 +210,46 @@ fn automaton(source: &str, bytes_max: usize) -> Option<Matcher> {
     Some(Matcher::Automaton(Box::new(dfa)))
 }
 
-fn search_slowly(nfa: &NFA, text: &str, meter: &Meter<'_>) -> bool {
-    meter.charge(nfa.states().len() * (text.len() + 8));
-    let machine = PikeVM::new_from_nfa(nfa.clone());
-    machine.is_ok_and(|machine| machine.is_match(&mut machine.create_cache(), text))
+/// Follows all active states for each byte. Also returns their largest number.
+fn search_without_dfa(nfa: &NFA, text: &str, meter: &Meter<'_>) -> (bool, usize) {
+    meter.charge(TRANSITION_STEPS + nfa.states().len() / 8);
+    let mut visited_at = vec![usize::MAX; nfa.states().len()];
+    let mut active = Vec::new();
+    let mut next = Vec::new();
+    let mut width = 0;
+    for at in 0..=text.len() {
+        let byte = text.as_bytes().get(at).copied();
+        if text.is_char_boundary(at) {
+            active.push(nfa.start_anchored());
+        }
+        let mut count = 0;
+        while let Some(id) = active.pop() {
+            count += 1;
+            if std::mem::replace(&mut visited_at[id.as_usize()], at) == at {
+                continue;
+            }
+            match nfa.state(id) {
+                State::ByteRange { trans } => {
+                    next.extend(byte.filter(|byte| trans.matches_byte(*byte)).map(|_| trans.next));
+                }
+                State::Sparse(all) => next.extend(byte.and_then(|byte| all.matches_byte(byte))),
+                State::Dense(all) => next.extend(byte.and_then(|byte| all.matches_byte(byte))),
+                State::Look { look, next } => {
+                    meter.charge(LOOK_STEPS);
+                    if nfa.look_matcher().matches(*look, text.as_bytes(), at) {
+                        active.push(*next);
+                    }
+                }
+                State::Union { alternates } => active.extend(alternates),
+                State::BinaryUnion { alt1, alt2 } => active.extend([alt1, alt2]),
+                State::Capture { next, .. } => active.push(*next),
+                State::Fail => (),
+                State::Match { .. } => return (true, width.max(count)),
+            }
+        }
+        meter.charge(1 + count);
+        width = width.max(count);
+        std::mem::swap(&mut active, &mut next);
+    }
+    (false, width)
 }

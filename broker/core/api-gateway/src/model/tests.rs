@@ -204,11 +204,20 @@ fn expensive_messages_get_an_error() {
 #[test]
 fn a_schema_beyond_the_limits_compiles_and_matches_nothing() {
     let parts: serde_json::Map<_, _> = (0..1500).map(|n| (n.to_string(), json!({}))).collect();
+    let later = "https://json-schema.org/draft/2020-12/schema";
+    let mut unevaluated = json!({ "type": "object" });
+    unevaluated["items"] = json!({
+        "$schema": later,
+        "allOf": [{ "$ref": "#/definitions/0" }],
+        "unevaluatedProperties": false,
+    });
     let long_paths = json!({ "properties": { "x".repeat(16_000): { "properties": parts } } });
     for (schema, excess) in [
         (chain(800), Excess::Chain),
         (doubling(60, &json!({}), &json!({})), Excess::Paths),
         (long_paths, Excess::Memory),
+        (doubling(60, &json!({ "pattern": "a" }), &json!({})), Excess::Paths),
+        (doubling(12, &unevaluated, &json!({})), Excess::Paths),
     ] {
         assert_eq!(Model::compile(&schema).unwrap().excess(), Some(excess));
         assert!(why(&schema, "[]").starts_with("the model is too complex"));

@@ -67,8 +67,16 @@ fn ordinary_rules_accept_the_largest_messages() {
     let email =
         r"^[a-z0-9.]+@[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?(\.[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)*$";
     let uuid = "^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$";
+    let words: Vec<_> = (0..100).map(|number| format!("word{number}")).collect();
+    let sample = json!({ "type": "integer", "minimum": 0, "maximum": 255 });
     type Message = fn(usize) -> Value;
-    let cases: [(Value, Message); 7] = [
+    let cases: [(Value, Message); 9] = [
+        (json!({ "not": { "pattern": format!(r"\b({})\b", words.join("|")) } }), |bytes| {
+            json!("I’m a word of a café ".repeat(bytes / 24))
+        }),
+        (json!({ "items": sample, "properties": { "price": { "multipleOf": 0.01 } } }), |bytes| {
+            json!(vec![200; bytes / 4])
+        }),
         (json!({ "pattern": "^data:image/(png|jpeg);base64,[A-Za-z0-9+/]+={0,2}$" }), |bytes| {
             json!(format!("data:image/png;base64,{}", "Ab3+".repeat(bytes / 4)))
         }),
