@@ -175,5 +175,8 @@ async fn a_history_that_is_restored_gives_a_reset_even_if_its_primary_has_failed
         let mut client = stage.client(index % 2, &query).await;
         assert_eq!(client.json().await["notice"], "reset", "{room}");
         assert_eq!(client.json().await["data"], "3");
+        // It could not be told of the gap, and has missed nothing.
+        let mut plain = stage.client(index % 2, &format!("groups={room}&history_last=5")).await;
+        assert_eq!(plain.text().await, "3");
     }
 }
