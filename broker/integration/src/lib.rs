@@ -313,7 +313,8 @@ impl Integration {
                 Box::pin(cloud_event::call(clients.http_target(address), keys, event, caller)).await
             }
             IntegrationKind::Custom { backend, mapping } => {
-                Box::pin(custom::call(clients, backend, mapping, &self.workload, event, caller)).await
+                Box::pin(custom::call(clients, backend, mapping, &self.workload, event, caller))
+                    .await
             }
             IntegrationKind::Grpc { uri } => {
                 let grpc = self.grpc.get_or_init(|| Grpc::new(uri, &clients.egress));

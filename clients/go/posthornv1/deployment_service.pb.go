@@ -281,9 +281,9 @@ type Difference struct {
 	Stage string                 `protobuf:"bytes,1,opt,name=stage,proto3" json:"stage,omitempty"`
 	// The setting's path within the API, such as `routes.send.target`.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// The old value as JSON, truncated after 2 KiB. Empty if the setting is added.
+	// The old value as JSON with masked secrets, truncated after 2 KiB. Empty if the setting is added.
 	Before string `protobuf:"bytes,3,opt,name=before,proto3" json:"before,omitempty"`
-	// The new value as JSON, truncated after 2 KiB. Empty if the setting is removed.
+	// The new value as JSON with masked secrets, truncated after 2 KiB. Empty if the setting is removed.
 	After         string `protobuf:"bytes,4,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -197,6 +197,7 @@ impl Call<'_> {
         let request = RolloutRequest {
             api: order.api.to_string(),
             is_dry_run: order.is_dry_run,
+            is_stored: matches!(order.deploy.source, Source::Stored(_)),
             stages: order.deploy.stages.iter().map(ToString::to_string).collect(),
             ..RolloutRequest::default()
         };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use posthorn_cluster::deployments::{Deploy, Deployments, Rejection, StoredDocument};
 use posthorn_config::Config;
 use posthorn_config::deployed::{Document, Review};
+use posthorn_config::deployed_names::Conflict;
 use posthorn_types::ids::NodeId;
 
 use crate::deployments::revision::Revision;
@@ -94,6 +95,15 @@ impl Order {
             }
             let after = before.clone().into_iter().chain(after).collect();
             review.add_losses_of_file(id, &before, &after);
+        } else if self.is_behind_file {
+            match config.verdicts.conflicts.iter().find(|own| own.api.eq_ignore_ascii_case(id)) {
+                Some(Conflict { file, .. }) => {
+                    review.needs_force.push(format!("the rejected file {file} replaces the API"));
+                }
+                None => review.warnings.push(
+                    "no file defines this API, so --behind-file lets any file take its ID".into(),
+                ),
+            }
         }
         review
     }

@@ -88,7 +88,12 @@ impl Trial {
         let new = tried.footprints.iter().map(|footprint| (&*self.document.text, *footprint));
         let bytes = Footprint::total(kept.chain(new));
         let bytes_max = self.config.deployments_bytes_max();
-        let served = MemoryUse { by_api: catalog.bytes_by_api(), bytes_max };
+        // Other teams may have taken the room that a rollback needs.
+        let reserve = if self.request.is_stored { bytes_max / 4 } else { 0 };
+        let served = MemoryUse {
+            by_api: catalog.bytes_by_api(),
+            bytes_max: bytes_max.saturating_add(reserve),
+        };
         let now = Instant::now();
         let checked = budget.check(now, &served, api, bytes);
         checked.map_err(|shortage| error_of(api, bytes, bytes_max, shortage))?;

@@ -49,18 +49,34 @@ impl Losses {
             let change = Change { id, name, old: Stage::of(old, name), new: Stage::of(new, name) };
             let sentence = |loss: String| format!("the stage `{name}` {loss}");
             losses.needs_force.extend(change.forced().into_iter().map(sentence));
+            if change.old.has_hub() && !change.new.has_hub() {
+                let loss = sentence(format!("loses its hub at /client/hubs/{id}.{name}"));
+                losses.of_hub(change.old).push(loss);
+            }
             let others = change.clients().into_iter().chain(change.origins());
             let others = others.chain(change.connect_target()).chain(change.histories());
             losses.warnings.extend(others.map(sentence));
         }
-        losses.needs_force.extend(loss_of_short_hub(id, before, after));
+        let loss = loss_of_short_hub(id, before, after);
+        match short_hub(before) {
+            Some(owner) if is_only_gone(owner, after) => {
+                losses.of_hub(Stage::of(&before[owner], owner)).extend(loss);
+            }
+            Some(_) | None => losses.needs_force.extend(loss),
+        }
         losses
+    }
+
+    /// `import` and a node's own warning replace the default with `clients: [plain]`. A pipeline
+    /// that deploys their result must go on.
+    fn of_hub(&mut self, old: Stage<'_>) -> &mut Vec<String> {
+        if old.settings["clients"].is_array() { &mut self.needs_force } else { &mut self.warnings }
     }
 }
 
 impl Change<'_> {
     fn forced(self) -> Vec<String> {
-        let Change { id, name, old, new } = self;
+        let Change { old, new, .. } = self;
         let mut losses = Vec::new();
         if old.has_authorizer() && !new.has_authorizer() {
             losses.push("loses the authorization of $connect".to_owned());
@@ -70,9 +86,6 @@ impl Change<'_> {
         }
         if losses.is_empty() && !old.is_open() && new.is_open() {
             losses.push("begins to accept clients without credentials".to_owned());
-        }
-        if old.has_hub() && !new.has_hub() {
-            losses.push(format!("loses its hub at /client/hubs/{id}.{name}"));
         }
         losses
     }
@@ -225,6 +238,12 @@ fn loss_of_short_hub(
         }
         None => Some(format!("{lost}, so /client/hubs/{id} accepts no clients")),
     }
+}
+
+/// Whether the stage has no hub any more, and no other gets its short URL.
+fn is_only_gone(owner: &str, after: &BTreeMap<String, Value>) -> bool {
+    let has_hub = after.get(owner).is_some_and(|api| Stage::of(api, owner).has_hub());
+    !has_hub && short_hub(after).is_none()
 }
 
 /// The stage whose hub accepts clients at `/client/hubs/API`.

@@ -26,6 +26,7 @@ impl<'a> Masks<'a> {
             }
             for (_, authorizer) in members(&api["authorizers"]) {
                 variables.extend(variables_in_query(&authorizer["authorizer_uri"]));
+                variables.extend(variables_in_query(&authorizer["jwt_configuration"]["jwks_uri"]));
             }
         }
         Masks { id, variables }
@@ -48,7 +49,8 @@ impl<'a> Masks<'a> {
 }
 
 fn variables_in_query(address: &Value) -> impl Iterator<Item = &str> {
-    let (_, query) = address.as_str().and_then(|text| text.split_once('?')).unwrap_or_default();
+    let (_, query) =
+        address.as_str().and_then(|text| text.split_once(['?', '&'])).unwrap_or_default();
     let references = query.split("${stageVariables.").skip(1);
     references.filter_map(|rest| Some(rest.split_once('}')?.0))
 }

@@ -36,20 +36,24 @@ fn a_changed_secret_is_named_but_not_shown() {
                 integration.request.header.B: stageVariables.header } } },
             authorizers: {
               ask: { authorizer_uri: "https://a.test/y?SECRET" },
-              jwt: { jwt_configuration: { jwks_uri: "https://a.test/z?key=SECRET" } } },
+              jwt: { jwt_configuration: { jwks_uri: "https://a.test/z?key=SECRET&b=${stageVariables.keys}" } } },
             stages: { prod: { stage_variables: {
-              query: SECRET, header: SECRET, url: "https://b.test?key=SECRET", host: c.test } } }"#;
+              query: SECRET, header: SECRET, keys: SECRET, url: "https://b.test?key=SECRET", host: c.test } } }"#;
         text.replace("SECRET", secret)
     };
     let changed = review(&api("sesame1"), &api("sesame2").replace("c.test", "d.test"), &["prod"]);
     let unchanged = |key: &str, value: &str| format!("{key} \"{value}\" \"{value}\"");
     let expected = [
         unchanged("authorizers.ask.authorizer_uri", "https://a.test/y?masked"),
-        unchanged("authorizers.jwt.jwt_configuration.jwks_uri", "https://a.test/z?key=masked"),
+        unchanged(
+            "authorizers.jwt.jwt_configuration.jwks_uri",
+            "https://a.test/z?key=masked&b=masked",
+        ),
         unchanged("integrations.web.integration_uri", "https://a.test/x?key=masked&b=masked"),
         unchanged("integrations.web.request_parameters.integration.request.header.A", "'masked'"),
         unchanged("stages.prod.stage_variables.header", "masked"),
         r#"stages.prod.stage_variables.host "c.test" "d.test""#.to_owned(),
+        unchanged("stages.prod.stage_variables.keys", "masked"),
         unchanged("stages.prod.stage_variables.query", "masked"),
         unchanged("stages.prod.stage_variables.url", "https://b.test?key=masked"),
     ];
@@ -68,15 +72,15 @@ fn a_changed_secret_is_named_but_not_shown() {
 }
 
 #[test]
-fn a_hub_and_its_short_url_need_force_even_if_they_were_defaults() {
+fn a_hub_and_its_short_url_need_force_unless_a_list_of_clients_replaces_the_default() {
     let lost = "the hub `chat` no longer leads to the stage `prod`";
-    assert_eq!(
-        review_stage("", "clients: [plain]").needs_force,
-        [
-            "the stage `prod` loses its hub at /client/hubs/chat.prod".to_owned(),
-            format!("{lost}, so /client/hubs/chat accepts no clients"),
-        ]
-    );
+    let losses = [
+        "the stage `prod` loses its hub at /client/hubs/chat.prod".to_owned(),
+        format!("{lost}, so /client/hubs/chat accepts no clients"),
+    ];
+    assert_eq!(review_stage("clients: [plain, hub]", "clients: [plain]").needs_force, losses);
+    let listed = review_stage("", "clients: [plain]");
+    assert_eq!((listed.needs_force, listed.warnings), (Vec::new(), losses.into()));
     for (prod, dev, expected) in [
         ("", "clients: [hub]", Some(": the clients of /client/hubs/chat get the stage `dev`")),
         ("", "", Some(", whose hub clients need /client/hubs/chat.prod")),

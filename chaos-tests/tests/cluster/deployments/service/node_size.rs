@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::deployments::{
-    Deployer, ask, connect, document, granting, rejected, saying, with_routes,
+    Deployer, ask, connect, document, granting, rejected, saying, stored, with_routes,
 };
 use posthorn_chaos::management::Management;
 use posthorn_proto::v1::DeployRequest;
@@ -36,6 +36,13 @@ async fn the_limit_of_memory_applies_to_new_deployments_and_never_to_stored_ones
     let deployer = Deployer::at(&cluster, 0).await;
     rejected(deployer.send(document("small", &saying("a"))).await, "INVALID_DOCUMENT");
     deployer.deploy("first", &with_routes("fixed", 100)).await;
+    assert_eq!(ask(&cluster, 0, "/first/prod").await, "fixed");
+
+    deployer.deploy("first", &saying("bad")).await;
+    restart_with_limit(&mut cluster, bytes * 1.8).await;
+    let deployer = Deployer::at(&cluster, 0).await;
+    rejected(deployer.send(document("first", &with_routes("new", 100))).await, "INVALID_DOCUMENT");
+    deployer.send(stored("first", 2, "prod")).await.expect("a rollback has a reserve");
     assert_eq!(ask(&cluster, 0, "/first/prod").await, "fixed");
 }
 

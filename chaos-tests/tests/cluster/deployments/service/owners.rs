@@ -6,7 +6,9 @@ use nix::sys::signal::Signal;
 use posthorn_chaos::authorized;
 use posthorn_chaos::cells::TOKEN;
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::deployments::{Deployer, ask, connect, document, granting, reply, saying};
+use posthorn_chaos::deployments::{
+    Deployer, ask, connect, document, granting, rejected, reply, saying,
+};
 use posthorn_chaos::management::Management;
 use posthorn_proto::v1::{DeployRequest, ListFailuresRequest};
 use serde_json::{Value, json};
@@ -45,7 +47,9 @@ async fn every_node_rejects_a_file_with_a_deployed_id_until_the_deployer_allows_
     assert_eq!(ask(&cluster, 1, "/chat/prod").await, "deployed");
 
     let request = DeployRequest { behind_file: true, ..document("chat", &saying("deployed")) };
-    deployer.send(request).await.unwrap();
+    let error = rejected(deployer.send(request.clone()).await, "NEEDS_FORCE");
+    assert!(error.contains("teams/shop.yaml"), "{error}");
+    deployer.send(DeployRequest { force: true, ..request }).await.unwrap();
     for node in 0..2 {
         assert_eq!(ask(&cluster, node, "/chat/prod").await, "file");
         assert_eq!(ask(&cluster, node, "/shop/prod").await, "second");
