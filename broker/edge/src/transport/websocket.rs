@@ -27,9 +27,9 @@ use crate::transport::write_queue::{WriteQueue, bytes_of};
 use crate::transport::{Input, Output, Transport};
 
 const READ_BUFFER_BYTES: usize = 16 * 1024;
-/// Pongs that the kernel has not taken yet. Above this limit nothing is read, so that a client that
-/// sends Pings without reading cannot fill the memory.
-const UNWRITTEN_PONGS_MAX: u8 = 1;
+/// Pongs that the kernel has not taken yet. Further Pings get none, so that a client that sends
+/// Pings without reading cannot fill the memory.
+const UNWRITTEN_PONGS_MAX: u8 = 32;
 
 thread_local! {
     static READ_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BUFFER_BYTES].into());
@@ -107,12 +107,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> WebSocket<S> {
         let decompress: Decompress<'_> = may_compress.then_some(&mut decompress);
         let incoming = reader.read(limits, bytes, decompress).map_err(cause_of)?;
         match &incoming {
-            Some(Incoming::Ping(payload)) => {
+            Some(Incoming::Ping(payload)) if self.unwritten_pongs < UNWRITTEN_PONGS_MAX => {
                 self.queue_with(|buffer| frames::write_pong(buffer, payload));
                 self.unwritten_pongs += u8::from(!self.has_sent_close);
             }
             Some(Incoming::Close(frame)) => self.queue_close(frame.as_ref()),
-            Some(Incoming::Message(_) | Incoming::Pong(_)) | None => (),
+            Some(Incoming::Message(_) | Incoming::Ping(_) | Incoming::Pong(_)) | None => (),
         }
         Ok(incoming)
     }
@@ -204,10 +204,6 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Transport for
 
     /// Queues the reply to a Ping or a Close frame.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
-        if self.unwritten_pongs > UNWRITTEN_PONGS_MAX && !self.has_sent_close {
-            // The task waits for `poll_flush`.
-            return Poll::Pending;
-        }
         if let Some(incoming) = self.read_unread() {
             return Poll::Ready(incoming);
         }

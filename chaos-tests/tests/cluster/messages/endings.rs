@@ -262,3 +262,17 @@ async fn pings_and_pongs_pass_the_messages_that_wait() {
     let received = cluster.metric(0, "posthorn_messages_received_total").await;
     assert_eq!(received, Some(16.0), "the limit of messages in flight still holds");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_pings_of_a_client_that_does_not_read_hold_back_no_message() {
+    let mut backend = Backend::start().await;
+    let cluster = backend.cluster("", "").await;
+    let mut socket = raw::open_narrow(cluster.node(0).at("edge")).await;
+    socket.write_all(&burst(0..1)).await.unwrap();
+    let first = backend.call().await;
+    let id = id_in(&first.event);
+    first.answer("");
+    while cluster.post(0, &id, &"x".repeat(100_000)).await.is_ok() {}
+    socket.write_all(&[raw::frame(PING, b"").repeat(40), burst(1..3)].concat()).await.unwrap();
+    answer_in_order(&mut backend, 1..3).await;
+}

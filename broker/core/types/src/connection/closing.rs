@@ -51,8 +51,9 @@ impl Closing {
         }
     }
 
+    /// After a planned close, the client may still be reading the replies before our Close frame.
     pub(super) fn on_message(&mut self, now: Instant, limits: &Limits) {
-        if self.input == Input::Remaining {
+        if self.input == Input::Remaining || self.cause.is_planned() {
             self.restart_timeout(now, limits);
         }
     }

@@ -54,6 +54,23 @@ fn a_planned_close_waits_for_replies_and_dispatches_a_message_that_crosses_it() 
 }
 
 #[test]
+fn a_client_that_still_sends_has_time_to_reach_the_close_frame() {
+    let mut now = Instant::now();
+    let mut connection = busy(now, 0);
+    connection.close(now, drained());
+    connection.on_all_read(now);
+    assert_eq!(drain(&mut connection), [Action::SendClose(drained().frame())]);
+    for _ in 0..3 {
+        now += CLOSING - Duration::from_secs(1);
+        connection.handle_timeout(now);
+        assert!(connection.on_message(now, message(ONE)).is_some());
+        connection.on_handled(now, ONE);
+    }
+    connection.handle_timeout(now + CLOSING);
+    assert_eq!(drain(&mut connection), [retired(drained()), Action::Drop]);
+}
+
+#[test]
 fn a_client_that_never_pauses_cannot_hold_a_close() {
     let start = Instant::now();
     let mut connection = busy(start, 2);
