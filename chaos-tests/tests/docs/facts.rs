@@ -137,7 +137,12 @@ fn documented_cargo_targets_exist() {
             let is_there = match *option {
                 "-p" => is_package(name),
                 "--test" => {
-                    let tests = ["broker/tests", "broker/core/delivery/tests", "chaos-tests/tests"];
+                    let tests = [
+                        "broker/tests",
+                        "broker/core/api-gateway/tests",
+                        "broker/core/delivery/tests",
+                        "chaos-tests/tests",
+                    ];
                     tests.iter().any(|folder| is_target(&Path::new(folder).join(name)))
                 }
                 "--bench" => is_target(&Path::new("benches/benches").join(name)),
