@@ -187,7 +187,7 @@ fn expensive_messages_get_an_error() {
         (json!({ "items": { "not": { "enum": (0..4000).collect::<Vec<_>>() } } }), &numbers),
         (json!({ "items": { "allOf": vec![json!({ "multipleOf": 1e-300 }); 20] } }), &numbers),
         (json!({ "pattern": slow_pattern }), &text),
-        (json!({ "pattern": r"\b[ab]{500}c" }), &text.replacen('a', "é", 1)),
+        (json!({ "pattern": r"\B[ab]{500}c" }), &text.replacen('a', "é", 1)),
         (
             json!({ "patternProperties": { slow_pattern: {} , "x": {"type": "null"} } }),
             &format!("{{{text}:1}}"),
