@@ -1,6 +1,9 @@
 //! A message that is expensive to validate gets its result, and keeps its place among the others.
 
+use posthorn_chaos::cells::TOKEN;
 use posthorn_chaos::deployments::{Deployer, connect, granting, saying};
+use posthorn_chaos::{authorized, eventually};
+use posthorn_proto::v1::ListFailuresRequest;
 use serde_json::{Value, json};
 
 const KINDS: [&str; 6] = ["paragraph", "list", "item", "quote", "link", "text"];
@@ -26,6 +29,28 @@ async fn valid_and_invalid_trees_get_their_results_in_order() {
         assert_eq!(client.text().await, "hello", "{shape:?}");
         assert_eq!(client.json().await["message"], "Bad request body", "{shape:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_beyond_the_limit_is_rejected_and_listed() {
+    let cluster = granting(1, "notes: {}").start().await;
+    let schema = json!({ "items": { "not": { "enum": (0..4000).collect::<Value>() } } });
+    let mut api = saying("hello");
+    api["models"] = json!({ "Numbers": { "schema": schema } });
+    api["routes"]["$default"]["request_models"] = json!({ "$default": "Numbers" });
+    Deployer::at(&cluster, 0).await.deploy("notes", &api).await;
+
+    let mut client = connect(&cluster, 0, "/notes/prod").await.unwrap();
+    client.send(&json!(vec![0.5; 20_000]).to_string()).await;
+    assert_eq!(client.json().await["message"], "Bad request body");
+    client.send("[0.5]").await;
+    assert_eq!(client.text().await, "hello");
+    eventually("the failure", || async {
+        let request = authorized(TOKEN, ListFailuresRequest::default());
+        let failures = cluster.admin(0).await.list_failures(request).await.unwrap();
+        format!("{failures:?}").contains("the validation is too expensive").then_some(())
+    })
+    .await;
 }
 
 fn tree(depth: usize, width: usize, leaf: &str) -> Value {

@@ -342,6 +342,9 @@ fn refuse(
                 record.with_event_name(in_flight.event.as_deref().map(|(name, _)| &**name))
             }
             Rejected::Throttled(cause) => record.with_cause(cause),
+            Rejected::Invalid(error @ ValidationError(why)) if error.is_undecided() => {
+                record.with_validation_error(Some(why)).with_cause(why)
+            }
             Rejected::Invalid(ValidationError(why)) => record.with_validation_error(Some(why)),
         };
         record.end(frame.status(), Some(frame.failure()));

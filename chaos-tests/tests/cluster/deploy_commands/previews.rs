@@ -1,4 +1,4 @@
-//! What the commands print before a change: each loss, and no secret.
+//! The commands print each loss before a change, and no secret.
 
 use super::{GRANTS, Team, start};
 

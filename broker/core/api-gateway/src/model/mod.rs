@@ -48,6 +48,9 @@ pub const STEPS_PER_BYTE: usize = 32;
 const ERRORS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The library's stack frames are much larger while it collects errors.
 const EXPLAINED_CHAIN_MAX: usize = 32;
+const TOO_EXPENSIVE: &str = "the validation is too expensive: simplify the message or the model";
+const TOO_COMPLEX: &str = "the model is too complex";
+const NO_MODEL: &str = "no model applies to the message";
 
 /// A compiled schema.
 #[derive(Clone)]
@@ -159,7 +162,7 @@ impl Model {
         let compiled = match &self.0 {
             State::Compiled(compiled) => compiled,
             State::TooComplex(excess) => {
-                return Err(ValidationError(format!("the model is too complex: {excess}").into()));
+                return Err(ValidationError(format!("{TOO_COMPLEX}: {excess}").into()));
             }
             State::Invalid => return Err(ValidationError("the model is unusable".into())),
         };
@@ -187,9 +190,7 @@ impl Compiled {
                 let why = self.explain(value, limits);
                 why.unwrap_or_else(|| "value does not match the model".into())
             }
-            Err(Exhausted) => {
-                "the validation is too expensive: simplify the message or the model".into()
-            }
+            Err(Exhausted) => TOO_EXPENSIVE.into(),
         };
         Err(ValidationError(why))
     }
@@ -209,6 +210,13 @@ impl Compiled {
     }
 }
 
+impl ValidationError {
+    /// Whether the message may be valid. Such an error quotes nothing of it.
+    pub fn is_undecided(&self) -> bool {
+        [TOO_EXPENSIVE, TOO_COMPLEX, NO_MODEL].iter().any(|start| self.0.starts_with(start))
+    }
+}
+
 impl RequestModels {
     /// Validates a message before it is sent to its backend.
     pub fn validate_message(&self, message: &Message) -> Result<(), ValidationError> {
@@ -219,9 +227,7 @@ impl RequestModels {
         };
         let text = text.ok_or_else(|| ValidationError("not text".into()))?;
         let model = models.find(&RequestBody(text));
-        model
-            .ok_or_else(|| ValidationError("no model applies to the message".into()))?
-            .validate(text)
+        model.ok_or_else(|| ValidationError(NO_MODEL.into()))?.validate(text)
     }
 }
 
