@@ -21,7 +21,7 @@ pub type ClusterId = [u8; 16];
 const SOFTWARE_CHARS_MAX: usize = 64;
 
 /// The protocol versions that this release supports.
-pub const PROTOCOL_VERSIONS: ProtocolVersions = ProtocolVersions { min: 1, max: 6 };
+pub const PROTOCOL_VERSIONS: ProtocolVersions = ProtocolVersions { min: 1, max: 7 };
 
 /// A range of protocol versions, both ends included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

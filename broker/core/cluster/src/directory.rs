@@ -45,7 +45,7 @@ use crate::gaps::{GapMark, GapMarks};
 pub use super::shard::{Context, Entry, StoredEntry};
 use super::topic_set::TopicSet;
 
-pub use crate::versions::{VERSION_3, VERSION_4, VERSION_5, VERSION_6};
+pub use crate::versions::{VERSION_3, VERSION_4, VERSION_5, VERSION_6, VERSION_7};
 
 /// Enough shards that copying one causes no noticeable pause, and that an update copies few of them.
 pub(crate) const SHARDS: usize = 2048;

@@ -74,7 +74,7 @@ async fn a_node_of_a_cluster_with_another_name_is_rejected() {
 async fn nodes_without_a_common_protocol_version_report_the_reason() {
     let town = Town::new();
     let mut settings = town.settings(1);
-    settings.versions = ProtocolVersions { min: 7, max: 8 };
+    settings.versions = ProtocolVersions { min: 8, max: 9 };
     let (one, two) = (Node::start(settings), town.start(2));
     let error = one.call(&two.peer(), ECHO, "").await.unwrap_err();
     let CallError::Unreachable(DialError::RefusedByPeer(cause, reason)) = error else {
@@ -83,13 +83,13 @@ async fn nodes_without_a_common_protocol_version_report_the_reason() {
     assert_eq!(cause, Some(RefusalCause::Version));
     assert_eq!(
         reason,
-        "no common protocol version: node 2 supports 1 to 6, node 1 supports 7 to 8"
+        "no common protocol version: node 2 supports 1 to 7, node 1 supports 8 to 9"
     );
     until("it was counted", || two.refused(RefusalCause::Version) > 0).await;
 
     // The next release still supports the version of the previous one.
     let mut settings = town.settings(3);
-    settings.versions = ProtocolVersions { min: 1, max: 7 };
+    settings.versions = ProtocolVersions { min: 1, max: 8 };
     let three = Node::start(settings);
     three.call(&two.peer(), ECHO, "").await.unwrap();
     three.call(&one.peer(), ECHO, "").await.unwrap();

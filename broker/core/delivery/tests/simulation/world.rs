@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_cluster::directory::{Applied, Command, Directory, VERSION_6};
+use posthorn_cluster::directory::{Applied, Command, Directory, VERSION_7};
 use posthorn_cluster::liveness::BootTime;
 use posthorn_delivery::SLICE;
 use posthorn_delivery::Sizes;
@@ -285,7 +285,7 @@ impl World {
         self.deliver();
         self.govern();
         // The upgrade ends early.
-        if self.truth.version() < VERSION_6 && self.is_governed() && self.chance.one_in(50) {
+        if self.truth.version() < VERSION_7 && self.is_governed() && self.chance.one_in(50) {
             self.commit(Command::Raise { version: self.truth.version() + 1 });
         }
         self.operate();
