@@ -54,6 +54,8 @@ pub(super) enum Hold<T> {
     Behind,
     /// The caller must answer it.
     Not(T),
+    /// It was given up, so it may have had its effect behind later requests.
+    Unordered(T),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -116,7 +118,10 @@ impl<T> Flights<T> {
     ) -> Hold<T> {
         let Shard { flights, held, .. } = &mut *self.shard(id);
         let Some(flight) = flights.get_mut(&id).filter(|own| own.wave == ticket.wave) else {
-            return Hold::Not(request);
+            return match answer {
+                Answer::PossibleEffect => Hold::Unordered(request),
+                Answer::Moved | Answer::NoEffect => Hold::Not(request),
+            };
         };
         flight.unanswered -= 1;
         if answer == Answer::Moved {
@@ -236,5 +241,17 @@ mod tests {
             assert!(matches!(next(), Next::Send(_, post) if post == expected));
         }
         assert!(matches!(next(), Next::Done));
+    }
+
+    #[test]
+    fn a_post_that_was_given_up_cannot_succeed() {
+        let id = ConnectionId::from_random([1; 16]);
+        let flights = Flights::default();
+        let Ok((ticket, first)) = flights.enter(id, Some(HERE), 1) else { panic!("it is held") };
+        assert!(flights.enter(id, Some(OTHER), 2).is_err());
+        flights.resume(id, |_| true, |_| false);
+        assert!(matches!(flights.next(id, Some(OTHER), |_| true), Next::Send(_, 2)));
+        let hold = flights.on_answer(id, ticket, Answer::PossibleEffect, first);
+        assert!(matches!(hold, Hold::Unordered(1)));
     }
 }

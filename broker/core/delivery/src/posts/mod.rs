@@ -7,6 +7,7 @@
 //! * When the owner is evicted, requests that were not sent yet are reported as gone, unless a standby continues the
 //!   connection. The others are reported as unknown.
 //! * A request is sent again only if it was rejected because its connection moves. [`flights`] keeps the order meanwhile.
+//! * Only the called node routes a request. Another node applies it, or answers that the connection has moved.
 
 mod flights;
 
@@ -111,6 +112,8 @@ struct Pending {
     deadline: Instant,
     /// How often it was rejected because of a move.
     rejections: u32,
+    /// Another node routes it. It waits here only for a takeover.
+    is_from_peer: bool,
     responder: Responder,
 }
 
@@ -143,7 +146,8 @@ impl<H: Host> Posts<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let pending = Pending { request, scope, deadline, rejections: 0, responder };
+        let pending =
+            Pending { request, scope, deadline, rejections: 0, is_from_peer: false, responder };
         // It must not overtake those that wait.
         let waits = self.queue(Reason::Unknown).has(pending.request.connection);
         let unsent = if waits { Some((pending, Reason::Unknown)) } else { self.try_send(pending) };
@@ -177,10 +181,14 @@ impl<H: Host> Posts<H> {
             self.flights.is_blocked(connection) && own.as_ref().is_some_and(|own| !own.has_moved());
         if waits {
             // If it were rejected, the sender's next request could overtake it.
-            let deadline = self.host.now() + MOVE_MAX;
-            let scope = Scope::everyone();
-            let pending =
-                Pending { request: request.clone(), scope, deadline, rejections: 0, responder };
+            let pending = Pending {
+                request: request.clone(),
+                scope: Scope::everyone(),
+                deadline: self.host.now() + MOVE_MAX,
+                rejections: 0,
+                is_from_peer: true,
+                responder,
+            };
             return drop(self.enter(None, pending));
         }
         if let Some(handle) = own {
@@ -277,7 +285,7 @@ impl<H: Host> Posts<H> {
                 let responder = move |answered| posts.on_answer(ticket, pending, answered);
                 self.deliver(handle, &request.command, Box::new(responder));
             }
-            Location::At { owner, .. } => {
+            Location::At { owner, .. } if !pending.is_from_peer => {
                 let timeout = pending.deadline.saturating_duration_since(self.host.now());
                 let lane = request.connection.hash64();
                 let request = PeerRequest::Connection(Cow::Borrowed(&request));
@@ -289,7 +297,10 @@ impl<H: Host> Posts<H> {
                     Forwarded { posts, owner, ticket, pending },
                 );
             }
-            Location::Moving { .. } | Location::Foreign | Location::Nowhere => {
+            Location::At { .. }
+            | Location::Moving { .. }
+            | Location::Foreign
+            | Location::Nowhere => {
                 self.on_answer(ticket, pending, Err(DeliverError::MOVED));
             }
         }
@@ -299,7 +310,7 @@ impl<H: Host> Posts<H> {
         let id = pending.request.connection;
         let command = &pending.request.command;
         let answer = match answered {
-            Err(DeliverError::MOVED) => Answer::Moved,
+            Err(DeliverError::MOVED) if !pending.is_from_peer => Answer::Moved,
             // Only messages have an order, and the former owner answers some other requests at once.
             Ok(_) | Err(DeliverError::Unknown) if command.post().is_some() => {
                 Answer::PossibleEffect
@@ -316,6 +327,7 @@ impl<H: Host> Posts<H> {
             Hold::First => self.clone().resume_later(id, self.host.now()),
             Hold::Behind => (),
             Hold::Not(pending) => (pending.responder)(answered),
+            Hold::Unordered(pending) => pending.fail(DeliverError::Unknown),
         }
     }
 
@@ -330,12 +342,19 @@ impl<H: Host> Posts<H> {
         let now = self.host.now();
         let location = self.find(id, &Scope::everyone());
         let has_ended = matches!(location, Location::Nowhere);
-        let is_lost = |run| {
-            now >= since + MOVE_MAX / 2 || self.peers.is_silent(run) || !self.peers.is_current(run)
+        let is_elsewhere = matches!(location, Location::At { .. });
+        let is_lost = |run: NodeRun| {
+            if run.node != self.peers.node() {
+                self.peers.monitor.suspect(run);
+            }
+            self.peers.is_silent(run) || !self.peers.is_current(run)
         };
         // Its sender must learn in time that it was not delivered.
         let is_late = |own: &Pending| {
-            has_ended || now >= since + MOVE_MAX || own.deadline <= now + 2 * DEADLINE_RESOLUTION
+            has_ended
+                || own.is_from_peer && is_elsewhere
+                || now >= since + MOVE_MAX
+                || own.deadline <= now + 2 * DEADLINE_RESOLUTION
         };
         for failed in self.flights.resume(id, is_lost, is_late) {
             match has_ended {

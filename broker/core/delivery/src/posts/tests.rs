@@ -34,6 +34,24 @@ fn a_lost_request_is_gone_only_if_it_was_not_sent_and_the_owner_was_evicted() {
     }
 }
 
+#[test]
+fn a_request_waits_for_a_former_owner_that_is_slow_but_not_silent() {
+    let node = node(&[HERE, OTHER]);
+    node.host.commit_other(Change::Opened(info(1).connection, info(1).encode().into()));
+    let [first, second] = [(); 2].map(|()| {
+        let request = ConnectionRequest { connection: info(1).connection, command: Command::Get };
+        let results = Results::new();
+        let deadline = node.host.now() + 2 * MOVE_MAX;
+        node.posts.send(request, Scope::everyone(), deadline, results.map(Answered::err));
+        results
+    });
+    let moved = || Ok(PeerReply::Connection(Err(DeliverError::MOVED)));
+    node.host.reply("connection", moved());
+    node.host.pass_ms(4000);
+    node.host.reply("connection", moved());
+    assert_eq!((first.take(), second.take()), (vec![], vec![]));
+}
+
 fn get(posts: &Arc<Posts<TestHost>>) -> Results<Option<DeliverError>> {
     let request = ConnectionRequest { connection: info(1).connection, command: Command::Get };
     let results = Results::new();
