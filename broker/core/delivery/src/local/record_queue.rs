@@ -141,9 +141,11 @@ impl<T> RecordQueue<T> {
         if answers[1] != seen[1] && self.lane_stalled[1] < STUCK_CHECKS {
             self.commits_stalled = 0;
         }
-        let has = |is_awaited| self.unanswered.values().any(|sent| sent.is_awaited == is_awaited);
-        self.stalled = if has(false) { self.stalled + 1 } else { 0 };
-        self.commits_stalled = if has(true) { self.commits_stalled + 1 } else { 0 };
+        let has_messages = self.unanswered.values().any(|sent| !sent.is_awaited);
+        // A request behind unanswered ones may not have arrived yet, so it says nothing of the disk.
+        let awaits_commit = self.unanswered.values().next().is_some_and(|sent| sent.is_awaited);
+        self.stalled = if has_messages { self.stalled + 1 } else { 0 };
+        self.commits_stalled = if awaits_commit { self.commits_stalled + 1 } else { 0 };
         for (checks, stalled) in
             self.lane_stalled.iter_mut().zip([self.stalled, self.commits_stalled])
         {
@@ -288,6 +290,18 @@ mod tests {
                 stuck.check();
             }
             assert!(!stuck.take_stalled(4).is_empty());
+        }
+    }
+
+    #[test]
+    fn a_hand_over_behind_messages_that_make_progress_is_not_given_up() {
+        let mut queue = RecordQueue::new(Arc::default());
+        let earlier = [(); 8].map(|()| send(&mut queue, Record::Acknowledged(1)));
+        send(&mut queue, Record::HandOver);
+        for number in earlier {
+            queue.on_outcome(number, true);
+            queue.check();
+            assert!(queue.take_stalled(4).is_empty());
         }
     }
 
