@@ -34,8 +34,8 @@ use posthorn_types::ids::{CellId, ConnectionId};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::connect_options::connect_options_of;
+use crate::crowded::turn_away;
 use crate::event_stream::EventRequest;
-use crate::following::turn_away;
 use crate::guard::{ConnectionGuard, follow_login};
 use crate::http::{self, Client};
 use crate::permits::Permits;

@@ -3,8 +3,8 @@
 
 mod admission;
 mod connect_options;
+mod crowded;
 mod event_stream;
-mod following;
 #[doc(hidden)]
 pub mod fuzz;
 mod guard;

@@ -24,7 +24,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tracing::info;
 
 use crate::Edge;
-use crate::following::{self, Signal};
+use crate::crowded;
 use crate::guard::ConnectionGuard;
 use crate::permits::Permits;
 use crate::relay::Relay;
@@ -111,9 +111,7 @@ where
         refuse(edge, &mut stream, Refused::Draining, reply).await;
         return None;
     }
-    if let Some(balancer) = &edge.balancer {
-        (client.taker, client.is_crowded) = (edge.gateway.lease().held(), balancer.is_crowded());
-    }
+    client.is_crowded = edge.balancer.as_ref().is_some_and(|balancer| balancer.is_crowded());
     client.relay = Some(edge.gateway.returning.node());
     let (began, mut is_first) = (Instant::now(), true);
     let waiting = edge.gateway.returning.begin();
@@ -123,7 +121,7 @@ where
         }
         match edge.gateway.returning.find(client.connection, &scope, is_first).await {
             Whereabouts::Here(handle)
-                if is_first && following::is_deferred(edge, &client, &handle) =>
+                if is_first && crowded::is_deferred(edge, &client, &handle) =>
             {
                 break Refusal::Deferred;
             }
@@ -138,20 +136,14 @@ where
                 Err(Unreleased::Moved) => (),
             },
             Whereabouts::At { owner, standby } => {
-                if let Some(mut answered) = reach(edge, &client, &early, owner, standby).await {
-                    match following::read_signal(&mut answered.stream, &mut answered.first).await {
-                        Signal::None => {
-                            permits.handshake = None;
-                            let Answered { stream: owner, first } = answered;
-                            let relay = Relay { client, socket: stream, owner, first, permits };
-                            return Some(Recovered::Relayed(Box::new(relay)));
-                        }
-                        Signal::Deferred => break Refusal::Deferred,
-                        Signal::Moved => {
-                            (client.taker, client.is_crowded, is_first) = (None, false, false);
-                            continue;
-                        }
+                let answered = reach(edge, &client, &early, owner, standby).await;
+                if let Some(Answered { stream: owner, first }) = answered {
+                    if first.starts_with(&[crowded::DEFERRED]) {
+                        break Refusal::Deferred;
                     }
+                    permits.handshake = None;
+                    let relay = Relay { client, socket: stream, owner, first, permits };
+                    return Some(Recovered::Relayed(Box::new(relay)));
                 }
             }
             Whereabouts::Gone => break Refusal::ForGood,
@@ -166,7 +158,7 @@ where
     match refusal {
         Refusal::ForGood => refuse_recovery(edge, stream, &client).await,
         Refusal::ForNow => refuse_for_now(edge, &mut stream, &client).await,
-        Refusal::Deferred => following::defer(edge, &mut stream).await,
+        Refusal::Deferred => crowded::defer(edge, &mut stream).await,
     }
     None
 }
@@ -263,13 +255,11 @@ pub(super) async fn accept_relayed(
     }
     // The other node has checked the hub.
     match edge.gateway.returning.find(client.connection, &Scope::everyone(), true).await {
-        Whereabouts::Here(handle) if following::is_deferred(edge, &client, &handle) => {
-            drop(stream.write_u8(following::DEFERRED).await);
+        Whereabouts::Here(handle) if crowded::is_deferred(edge, &client, &handle) => {
+            drop(stream.write_u8(crowded::DEFERRED).await);
         }
         Whereabouts::Here(handle) => match release(edge, &client, &handle).await {
             Ok(released) => {
-                let relayed = (&client, &mut stream);
-                let released = following::give_away(edge, relayed, &handle, released).await?;
                 let (early, permits) = (Vec::new(), Permits::default());
                 let socket = ClientSocket { permits, stream, early };
                 let attached = attach(edge, socket, &client, handle, released);

@@ -13,7 +13,7 @@ use posthorn_proto::cluster::v1::ClientHeader;
 use posthorn_routing::auth::hubs::{self, Signature};
 use posthorn_routing::auth::refusal::Refusal;
 use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
-use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
+use posthorn_types::ids::{ConnectionId, NodeId};
 use prost::Message as _;
 use tokio::io::AsyncReadExt as _;
 use tracing::info;
@@ -34,11 +34,9 @@ pub(super) struct Returning {
     pub(super) subprotocol: String,
     /// Extensions that the client offers, separated by commas.
     pub(super) extensions: String,
-    /// The run at which the client has returned, if that wants the connection.
-    pub(super) taker: Option<NodeRun>,
-    /// Its node, if that can take the connection later, while the client keeps its socket.
+    /// The node at which the client has returned, if that can take the connection later.
     pub(super) relay: Option<NodeId>,
-    /// Whether that run has too many clients.
+    /// Whether that node has too many clients.
     pub(super) is_crowded: bool,
 }
 
@@ -68,7 +66,6 @@ impl Returning {
             key: head.key.clone(),
             subprotocol: subprotocol.cloned().unwrap_or_default(),
             extensions: extensions.cloned().unwrap_or_default(),
-            taker: None,
             relay: None,
             is_crowded: false,
         }
@@ -154,8 +151,6 @@ impl Returning {
             take_over,
             extensions: self.extensions.clone(),
             reconnection_token: self.token.clone(),
-            taker_node: self.taker.map_or(0, |run| run.node.0),
-            taker_incarnation: self.taker.map_or(0, |run| run.incarnation),
             is_crowded: self.is_crowded,
             relay: self.relay.map(|node| node.0),
             ..ClientHeader::default()
@@ -183,10 +178,6 @@ impl Returning {
             false => (header.connection_id, Signature::Verified),
         };
         let connection = ConnectionId::try_from(&*id).ok()?;
-        let taker =
-            NodeRun { node: NodeId(header.taker_node), incarnation: header.taker_incarnation };
-        let (taker, is_crowded) =
-            (Some(taker).filter(|run| run.incarnation > 0), header.is_crowded);
         let client = Returning {
             connection,
             token,
@@ -194,9 +185,8 @@ impl Returning {
             key,
             subprotocol,
             extensions,
-            taker,
             relay: header.relay.map(NodeId),
-            is_crowded,
+            is_crowded: header.is_crowded,
         };
         Some((client, header.take_over))
     }

@@ -248,6 +248,27 @@ pub(super) const BUGS: &[Mutant] = &[
         caught_by: Test::File("cluster", "histories::an_end_a_removal"),
     },
     Mutant {
+        name: "forward-a-post-at-a-second-node",
+        file: "broker/core/delivery/src/posts/mod.rs",
+        old: "is_from_peer: true,",
+        new: "is_from_peer: false,",
+        caught_by: Test::File("simulation", "a_stream_keeps_its_order"),
+    },
+    Mutant {
+        name: "let-a-standby-filter-by-a-later-profile",
+        file: "broker/core/delivery/src/local/fan_out.rs",
+        old: "session.on_unmatched(self.fan_out.arrived_at, id, out);",
+        new: "let _ = id;",
+        caught_by: Test::File("simulation", "a_filtered_publish"),
+    },
+    Mutant {
+        name: "keep-a-stranded-publish",
+        file: "broker/core/delivery/src/standby/stranded.rs",
+        old: "session.drop_from_copy(&ids, out)",
+        new: "session.drop_from_copy(&ids[..0], out)",
+        caught_by: Test::File("simulation", "the_publish_of_a_crashed_node"),
+    },
+    Mutant {
         name: "overtake-posts-in-a-move",
         file: "broker/core/delivery/src/posts/flights.rs",
         old: "target.is_some() && self.target == target && self.held.is_none()",

@@ -108,6 +108,7 @@ use crate::standby::flush::Flushes;
 use crate::standby::gate::PublishGate;
 pub use crate::standby::leaving::Leaving;
 use crate::standby::repairs::Repairs;
+use crate::standby::stranded::Stranded;
 pub use crate::standby::successors::Successors;
 pub use crate::standby::swaps::{Prepared, Swap, Swaps};
 use crate::watches::Watches;
@@ -171,7 +172,9 @@ impl<H: Host> Delivery<H> {
             let gate = PublishGate::new(&host, &peers);
             let flushes = Flushes::new(&host, &peers, &local, &interest, &gate);
             let standbys = Standbys::new(&host, &peers, &local, &flushes, &gate);
-            let copies = Copies::new(&host, &local, &interest, &newest, &gate, find_protocol);
+            let stranded = Stranded::new(&host, &peers, &local, &flushes);
+            let copies =
+                Copies::new(&host, &local, &interest, &newest, &gate, stranded, find_protocol);
             let fail_over = FailOver::new(&host, &peers, &local, &interest, &copies);
             let (finished, closes) =
                 (FinishedCalls::new(&host, &peers, &local), FinalCloses::new(&host, &peers));
@@ -187,7 +190,7 @@ impl<H: Host> Delivery<H> {
                 bans: Enforcer::new(&host, &local, &copies, &commands),
                 absences: Absences::new(&host, &peers, &local, settings.recovery_timeout),
                 successors: Successors::new(&peers, &standbys, local.window()),
-                swaps: Swaps::new(&local, &standbys, &copies, settings),
+                swaps: Swaps::new(&local, &standbys, &copies),
                 leaving: Leaving::new(&host, &peers, &standbys, &copies),
                 repairs: Repairs::new(&host, &peers, &local, &standbys),
                 cells: history.cells.clone(),
@@ -243,7 +246,7 @@ impl<H: Host> Delivery<H> {
                 });
             }
             PeerRequest::Flush(from) => {
-                self.publisher.reminders.send_to(from);
+                self.publisher.lost_answers.on_flush(from);
                 self.flushes.on_flush(from, |is_done| then(PeerReply::Flush(is_done)));
             }
             PeerRequest::Rpc(Envelope { from, rpc }) => {
@@ -268,7 +271,6 @@ impl<H: Host> Delivery<H> {
         self.bans.review();
         self.gate.review();
         self.fail_over.review();
-        self.publisher.reminders.review();
         if self.copies.has_orphans() {
             self.absences.on_taking_over();
         }
@@ -381,6 +383,8 @@ impl<H: Host> Delivery<H> {
             Rpc::Settle(()) => return early_joins.on_settle(from, to, then),
             Rpc::FailOver(request) => return self.fail_over.on_request(&request, then),
             Rpc::Promise(request) => return then(self.fail_over.promise(from, request)),
+            Rpc::Stranded(publishes) => self.copies.stranded.on_report(&publishes.all),
+            Rpc::ListStranded(id) => return then(self.copies.list_stranded(&id)),
             Rpc::Missed(publish) => {
                 return missed_owners::on_told(&self.local, &self.gate, &publish, then);
             }

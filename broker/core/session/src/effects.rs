@@ -23,6 +23,11 @@ pub struct Effects<R> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
     Name(NodeRun),
+    /// Names the copy that begins with record `first`, instead of the present standby.
+    Replace {
+        standby: NodeRun,
+        first: u64,
+    },
     Remove,
 }
 

@@ -188,7 +188,6 @@ impl<R> Session<R> {
             && let Some(id) = publication
         {
             let limits = self.queues.charge.budget.limits.unacknowledged;
-            standby.messages.drop_rejected(standby.copied_at);
             standby.messages.on_published(now, limits, id, (frame, expires_at));
             return Err(DeliverError::Gone);
         }

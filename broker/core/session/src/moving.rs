@@ -20,7 +20,7 @@ use crate::copies::permit::Permit;
 use crate::copies::protection::Protection;
 use crate::copies::replication::Replicated;
 use crate::copies::standby::Standby;
-use crate::effects::{Effects, ToStandby};
+use crate::effects::Effects;
 use crate::messages::budget::Budget;
 use crate::profile::{Client, CopiedProfile};
 use crate::protocol::Protocol;
@@ -107,14 +107,17 @@ impl<R> Session<R> {
     }
 
     pub fn needs_standby(&self) -> bool {
-        self.wants_standby() && self.next_copy().is_some()
+        self.wants_standby() && self.next_copy(None).is_some()
     }
 
-    /// The number of the first record of a new copy. `None` if the connection has a standby, is over, or cannot have one.
-    pub fn next_copy(&self) -> Option<u64> {
-        let is_alone = self.queues.protection().is_none_or(Protection::is_alone);
-        let first = self.queues.protection().map_or(1, Protection::upcoming_record);
-        (is_alone && self.is_reliable() && !self.is_over()).then_some(first)
+    /// The number of the first record of a new copy. `None` if the connection is over, cannot have a standby, or has another
+    /// than the one to be `replaced`.
+    pub fn next_copy(&self, replaced: Option<NodeRun>) -> Option<u64> {
+        let protection = self.queues.protection();
+        let is_free = protection
+            .is_none_or(|own| own.is_alone() || own.is_settled() && own.standby() == replaced);
+        let first = protection.map_or(1, Protection::next_copy);
+        (is_free && self.is_reliable() && !self.is_over()).then_some(first)
     }
 
     /// Sends a copy, if [`Session::next_copy`] allows it. The caller is answered once the standby has joined the topics.
@@ -138,7 +141,8 @@ impl<R> Session<R> {
         let user = Box::<str>::from(self.profile.user(info).unwrap_or_default());
         self.profile.set_user(&user);
         let messages = &owner.messages;
-        let state = self.profile.copy();
+        let is_further = owner.protection().is_some_and(Protection::is_settled);
+        let state = if is_further { self.profile.further_copy() } else { self.profile.copy() };
         let room = COPY_BYTES.saturating_sub(state.len()) / 2;
         let posts = KeyKind::Post.allowance().max(room / POST_KEY_BYTES);
         let publishes = KeyKind::Carried.allowance().max(room / PUBLISHED_KEY_BYTES);
@@ -171,6 +175,26 @@ impl<R> Session<R> {
         }
     }
 
+    /// The same for a publish whose filter does not match. It usually costs no record.
+    pub fn on_unmatched(&mut self, now: Instant, id: PublicationId, out: &mut Effects<R>) {
+        let id = PublicationId { key: None, ..id };
+        // A connection that is over may have rejected earlier messages, which its standby must keep.
+        let is_open = !self.is_over();
+        let Some(owner) = self.queues.role.owner().filter(|_| is_open) else { return };
+        if owner.received.on_received(now, id)
+            && let Some(replication) = &mut owner.replication
+        {
+            replication.on_unmatched(id, &self.profile, out);
+        }
+    }
+
+    /// This node has handled these publishes or never will. The standby no longer keeps them for a takeover.
+    pub fn drop_from_copy(&mut self, ids: &[PublicationId], out: &mut Effects<R>) {
+        if !self.is_over() {
+            ids.iter().for_each(|id| self.queues.tell_standby(|| Record::PassedOver(*id), out));
+        }
+    }
+
     /// Sends a record without an effect. The standby refuses it if it has dropped its copy.
     pub fn check_copy(&mut self, out: &mut Effects<R>) {
         self.queues.tell_standby(|| Record::Acknowledged(0), out);
@@ -192,16 +216,6 @@ impl<R> Session<R> {
         }
         replication.untold.is_listed = !replication.untold.is_empty();
         replication.untold.is_listed
-    }
-
-    /// Lets a former standby drop its copy, which publishes would otherwise count as a member.
-    pub fn end_copy(&mut self, standby: NodeRun, out: &mut Effects<R>) {
-        let number = self
-            .queues
-            .role
-            .replication()
-            .and_then(|replication| replication.protection.closing_record());
-        out.records.extend(number.map(|number| ToStandby { standby, number, record: Record::End }));
     }
 
     pub fn on_standby(&mut self, mut event: StandbyEvent, out: &mut Effects<R>) {
@@ -434,6 +448,11 @@ impl<R> Session<R> {
     /// Whether this copy knows what the owner has done with a published message.
     pub fn has_copied(&self, now: Instant, id: PublicationId) -> bool {
         matches!(&self.queues.role, Role::Standby(copy) if copy.messages.received.has_received(now, id))
+    }
+
+    /// Old publishes that this copy would number at a takeover. Each stands for the earlier ones of its run and topic.
+    pub fn unnumbered(&self, is_old: impl Fn(Instant) -> bool) -> Vec<PublicationId> {
+        self.queues.standby().map(|own| own.messages.unnumbered(is_old)).unwrap_or_default()
     }
 
     /// The message that this copy has just got was only for connections that match a filter.

@@ -43,7 +43,7 @@ impl Terms {
     /// `None` unless the node that has the socket could take over.
     pub fn of<R>(session: &Session<R>) -> Option<Terms> {
         let owner = session.queues.owner().filter(|_| !session.is_over())?;
-        let replication = owner.replication.as_ref().filter(|own| own.protection.is_protected())?;
+        let replication = owner.replication.as_ref().filter(|own| own.protection.is_settled())?;
         Some(Terms {
             to: session.standby().filter(|run| Some(run.node) == owner.relay)?,
             profiles: replication.profiles,
@@ -84,17 +84,16 @@ pub fn has_brought<R>(now: Instant, session: &Session<R>, id: PublicationId) -> 
     session.queues.owner().is_some_and(|owner| owner.received.has_received(now, id))
 }
 
+/// An empty copy stands for no member: the owner's session is at the same node.
+pub fn is_empty_copy<R>(session: &Session<R>) -> bool {
+    session.queues.standby().is_some_and(|standby| standby.messages.last_record() == 0)
+}
+
 /// The record for the empty copy.
 pub fn empty_copy<R>(session: &mut Session<R>, info: &ConnectionInfo) -> CopyRecord {
-    let was_changed = session.profile.is_changed();
-    let state = session.profile.copy();
-    if was_changed {
-        // The standby still lacks that change.
-        session.profile.set_changed();
-    }
     CopyRecord {
         context: info.encode().into(),
-        state,
+        state: session.profile.further_copy(),
         last: 0,
         received: Vec::new(),
         published_keys: Vec::new(),

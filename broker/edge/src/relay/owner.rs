@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use posthorn_engine::gateway::clients::Swap;
 use posthorn_fabric::PeerStream;
@@ -49,12 +49,11 @@ pub(crate) async fn serve(mut task: Relayed, permits: Permits) {
 async fn until_end(task: &mut Relayed) -> End {
     let gateway = task.guard().gateway.clone();
     let handle = task.guard().handle.clone();
-    let since = Instant::now();
     let mut pause = Duration::ZERO;
     loop {
         let prepared = async {
             sleep(pause).await;
-            gateway.clients.prepare_swap(&handle, since).await
+            gateway.clients.prepare_swap(&handle).await
         };
         let swap = tokio::select! {
             biased;

@@ -10,10 +10,10 @@ use posthorn_cluster::balance::{Balance, Counts, Decision, Rules};
 use posthorn_config::balance::BalanceSettings;
 use posthorn_runtime::load::grid;
 use posthorn_types::connection::{CloseCause, CloseFrame};
-use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::ids::ConnectionId;
 use tracing::{info, warn};
 
-use crate::delivery::{ConnectionHandle, later};
+use crate::delivery::ConnectionHandle;
 use crate::gateway::Gateway;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -153,11 +153,6 @@ impl Balancer {
             count -= u64::from(is_movable && handle.close(cause.clone()));
         }
     }
-}
-
-/// Gives a connection whose client has no socket to a run. False if this node still has it.
-pub async fn move_to(gateway: &Gateway, handle: &Arc<ConnectionHandle>, run: NodeRun) -> bool {
-    later(|then| gateway.delivery.standbys.move_to(handle, run, then)).await == Some(true)
 }
 
 /// A connection keeps its age when it moves. Going by that would close the same clients again and again.

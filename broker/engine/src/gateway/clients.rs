@@ -95,10 +95,10 @@ impl Clients {
         }
     }
 
-    /// Waits until the connection can move to the node that relays its client since this time.
-    pub async fn prepare_swap(&self, handle: &Arc<ConnectionHandle>, since: Instant) -> Swap {
+    /// Waits until the connection can move to the node that relays its client.
+    pub async fn prepare_swap(&self, handle: &Arc<ConnectionHandle>) -> Swap {
         loop {
-            match later(|then| self.delivery.swaps.prepare(handle.clone(), since, then)).await {
+            match later(|then| self.delivery.swaps.prepare(handle.clone(), then)).await {
                 Some(Ok(swap)) => return swap,
                 Some(Err(pause)) => tokio::time::sleep(pause).await,
                 // The node is stopping.

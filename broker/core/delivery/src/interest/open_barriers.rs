@@ -26,7 +26,7 @@ impl OpenBarriers {
         *begun
     }
 
-    /// Call this once the publishes are sent.
+    /// Call this once the publish has gone to all runs.
     pub(crate) fn end(&self, number: u64) {
         let mut state = self.0.lock();
         state.open.remove(&number);

@@ -198,6 +198,9 @@ impl<H: Host> Slice<'_, H> {
             return;
         }
         if !is_for(self.request, member, session) {
+            if let (Some(_), Some(id)) = (&self.request.filter, self.outgoing.publication) {
+                session.on_unmatched(self.fan_out.arrived_at, id, out);
+            }
             return;
         }
         self.sum.count_backlog(session);
@@ -205,7 +208,8 @@ impl<H: Host> Slice<'_, H> {
             let name = self
                 .name(member, session)
                 .filter(|_| self.outgoing.post.progress == Progress::Accepted);
-            self.sum.reached.count_copies(owner, name.is_none().into());
+            let is_counted = name.is_none() && !swap::is_empty_copy(session);
+            self.sum.reached.count_copies(owner, is_counted.into());
             if name.is_some() {
                 count(&mut self.sum.reached, name, Ok(()));
             }

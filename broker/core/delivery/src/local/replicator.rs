@@ -149,28 +149,28 @@ impl<H: Host> Replicator<H> {
     /// Changes the directory as a session asks. Call this while it is locked.
     pub(super) fn change_standby(&self, handle: &Arc<Handle<H>>, change: Change) {
         let standby = match change {
-            Change::Name(standby) => Some(standby),
+            Change::Name(standby) | Change::Replace { standby, .. } => Some(standby),
             Change::Remove => None,
         };
-        let change = update_batcher::Change::Standby(handle.info.connection, standby);
-        let number = self.host.change(handle.owner, change);
+        let update = update_batcher::Change::Standby(handle.info.connection, standby);
+        let number = self.host.change(handle.owner, update);
         let uncommitted = self.backlogs.changes.begin();
         let handle = handle.clone();
         self.host.when_committed(handle.owner, number, move |is_committed| {
             drop(uncommitted);
             let reported = handle.clone();
             let report = move |event| reported.with(|session, out| session.on_standby(event, out));
-            let report_owner =
-                |is_own| if is_own { StandbyEvent::Removed } else { StandbyEvent::Moved };
-            match (standby, is_committed) {
-                (Some(standby), true) => report(StandbyEvent::Named(standby)),
+            let if_own = match (change, is_committed) {
+                (Change::Name(standby), true) => return report(StandbyEvent::Named(standby)),
                 // The run is over, so the connection is about to be closed.
-                (Some(_), false) => (),
-                (None, true) => {
-                    handle.when_owned(Box::new(move |is_own| report(report_owner(is_own))));
-                }
-                (None, false) => report(StandbyEvent::Moved),
-            }
+                (Change::Name(_) | Change::Replace { .. }, false) => return,
+                (Change::Remove, false) => return report(StandbyEvent::Moved),
+                (Change::Replace { first, .. }, true) => StandbyEvent::Replaced(first),
+                (Change::Remove, true) => StandbyEvent::Removed,
+            };
+            // The directory has ignored the change if the former standby has taken over before.
+            let on_known = move |is_own| report(if is_own { if_own } else { StandbyEvent::Moved });
+            handle.when_owned(Box::new(on_known));
         });
     }
 

@@ -1,6 +1,7 @@
 //! Handles a publish that has reached the copy of a new member, but did not know of its owner yet.
 //!
 //! The standby would deliver it at a takeover, behind later ones. So the owner passes over it before the publish succeeds.
+//! If the owner is silent, the publish is [stranded](crate::standby::stranded).
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,7 +21,7 @@ use crate::tally::Tally;
 
 /// Passes the total on once the owners have replied, or are silent. One that is too slow for the deadline counts as unknown.
 pub(super) fn tell<H: Host>(
-    Publisher { host, peers, reminders, .. }: &Publisher<H>,
+    Publisher { host, peers, .. }: &Publisher<H>,
     deadline: Instant,
     topic: &Topic,
     id: PublicationId,
@@ -48,12 +49,7 @@ pub(super) fn tell<H: Host>(
         let told = told.split();
         let rpc = Rpc::Missed(publish.clone());
         let all = peers.clone();
-        let reminders = reminders.clone();
-        let publish = publish.clone();
         peers.call_unless_silent(owner, id.topic.0, rpc, timeout, move |reply| {
-            if reply.is_err() {
-                reminders.add(owner, id.topic, publish);
-            }
             let is_late = reply.is_err() && all.is_current(owner) && !all.is_silent(owner);
             told.add(|total| {
                 total.iter_mut().for_each(|reached| reached.nodes_unknown += u32::from(is_late));
@@ -94,42 +90,6 @@ mod tests {
     use super::*;
     use crate::peers::request::{Lost, PeerReply};
     use crate::tests::*;
-
-    #[test]
-    fn an_owner_that_was_silent_is_told_later_unless_it_is_evicted() {
-        for is_evicted in [false, true] {
-            let node = node(&[HERE, OTHER]);
-            node.host.commit(&Command::Raise { version: VERSION_6 });
-            node.publisher.peers.monitor.expect(OTHER, drop);
-            node.host.pass_ms(100);
-            node.host.reply("probe", Err(Lost::NotSent));
-            let topic = group("room");
-            let results = Results::new();
-            for number in [1, 2] {
-                let id = PublicationId { publisher: HERE, topic: topic.id(), number, key: None };
-                let total = Ok(Reached { copies: vec![(OTHER, 1)], ..Reached::default() });
-                let then = results.map(|total: Total| total.unwrap().nodes_unknown);
-                tell(&node.publisher, node.host.deadline(), &topic, id, total, then);
-            }
-            let review = || {
-                node.host.pass_ms(0);
-                node.publisher.reminders.review();
-                node.host.sent().iter().filter(|kind| **kind == "rpc").count()
-            };
-            assert_eq!((review(), results.take()), (0, vec![0, 0]));
-            if is_evicted {
-                node.host.commit(&Command::Evict { run: OTHER });
-            } else {
-                node.host.pass_ms(100);
-                node.host.reply("probe", Ok(PeerReply::Probe));
-                for reply in [Err(Lost::Unknown), rpc_reply(Verdict::Done)] {
-                    assert_eq!(review(), 1);
-                    node.host.reply("rpc", reply);
-                }
-            }
-            assert_eq!((review(), node.publisher.len()), (0, 0));
-        }
-    }
 
     #[test]
     fn an_owner_that_is_slow_but_not_silent_counts_as_unknown() {

@@ -17,10 +17,10 @@
 mod census;
 mod completion;
 mod evicted;
+mod lost_answers;
 mod member_command;
 pub(crate) mod missed_owners;
 pub(crate) mod receiver;
-mod reminders;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -44,8 +44,8 @@ use crate::peers::Peers;
 use crate::peers::monitor::Expected;
 use crate::peers::request::{Broadcast, Lost, PeerReply, PeerRequest, Total};
 use crate::publish::completion::Completion;
+use crate::publish::lost_answers::LostAnswers;
 use crate::publish::receiver::{Receiver, run_for};
-use crate::publish::reminders::Reminders;
 use crate::settings::RETRY_PAUSE;
 use crate::standby::fail_over::{FailOver, Unanswered, may_fail_over};
 use crate::tally::{Once, Tally};
@@ -66,7 +66,7 @@ pub struct Publisher<H: Host> {
     history: Arc<HistoryClient<H>>,
     fail_over: Arc<FailOver<H>>,
     receiver: Arc<Receiver<H>>,
-    pub(crate) reminders: Arc<Reminders<H>>,
+    pub(crate) lost_answers: Arc<LostAnswers<H>>,
     /// A request is numbered and sent under the lock of its topic.
     topics: Mutex<BTreeMap<TopicId, Arc<Mutex<Unsettled>>>>,
     waiting: AtomicUsize,
@@ -92,6 +92,8 @@ struct Sent {
     client_of: Option<NodeRun>,
     /// Stays open until the replica is synchronized. So the caller is never answered while its topic is locked.
     tally: Tally<Total>,
+    /// Its number among the open barriers. Flushes wait until it has gone to all runs.
+    barrier: u64,
 }
 
 impl<H: Host> Publisher<H> {
@@ -110,7 +112,7 @@ impl<H: Host> Publisher<H> {
             history: history.clone(),
             fail_over: fail_over.clone(),
             receiver: receiver.clone(),
-            reminders: Reminders::new(peers),
+            lost_answers: LostAnswers::new(host),
             topics: Mutex::default(),
             waiting: AtomicUsize::new(0),
             sent: AtomicU64::new(0),
@@ -272,7 +274,7 @@ impl<H: Host> Publisher<H> {
             add(total, reached.unwrap_or_else(Reached::unknown_node));
         });
         let broadcast = Broadcast { request, publication: None, encoded: OnceLock::new() };
-        let sent = Sent { broadcast, deadline, client_of: None, tally };
+        let sent = Sent { broadcast, deadline, client_of: None, tally, barrier: 0 };
         self.send_to(run, &sent);
         sent.tally.finish();
     }
@@ -314,6 +316,7 @@ impl<H: Host> Publisher<H> {
         }
         let (topic, post) = (request.topic.id(), request.command.post());
         let key = post.and_then(|post| post.idempotency_key).map(|key| key.within(topic.0));
+        let barrier = self.interest.barriers.begin();
         loop {
             let (shared, is_new) = self.unsettled(topic);
             let mut unsettled = shared.lock();
@@ -324,7 +327,8 @@ impl<H: Host> Publisher<H> {
             let number = self.sent.fetch_add(1, Ordering::Relaxed) + 1;
             let publication = Some(PublicationId { publisher, topic, number, key });
             let broadcast = Broadcast { request, publication, encoded: OnceLock::new() };
-            let sent = Sent { broadcast, deadline, client_of, tally: tally_for(publication) };
+            let tally = tally_for(publication);
+            let sent = Sent { broadcast, deadline, client_of, tally, barrier };
             unsettled.runs.iter().for_each(|run| self.send_to(*run, &sent));
             unsettled.requests.push_back(sent);
             drop(unsettled);
@@ -367,17 +371,12 @@ impl<H: Host> Publisher<H> {
             }
             self.on_synchronized(topic, &shared, covered, Known::Everything);
         };
-        let (this, barrier) = (self.clone(), self.interest.barriers.begin());
+        let this = self.clone();
         let then = move |known| {
-            let is_all = this.on_synchronized(topic, &shared, covered, known);
-            this.interest.barriers.end(barrier);
-            match is_all {
-                true => this.settle_topic(topic, shared),
-                false => {
-                    let host = this.host.clone();
-                    host.after(RETRY_INTERVAL, move || this.settle_topic(topic, shared));
-                }
+            if this.on_synchronized(topic, &shared, covered, known) {
+                return this.settle_topic(topic, shared);
             }
+            this.host.clone().after(RETRY_INTERVAL, move || this.settle_topic(topic, shared));
         };
         match self.host.lease_status().is_paused() {
             true => self.host.after(Duration::ZERO, || then(Known::Nothing)),
@@ -423,6 +422,7 @@ impl<H: Host> Publisher<H> {
         drop(unsettled);
         let is_all = ended.len() == covered;
         for sent in ended {
+            self.interest.barriers.end(sent.barrier);
             self.waiting.fetch_sub(1, Ordering::AcqRel);
             match is_settled(&sent) {
                 true => sent.tally.finish(),
@@ -474,7 +474,10 @@ impl<H: Host> Publisher<H> {
                     add(tally, Reached { is_incomplete: !is_publish, ..Reached::default() });
                 }
                 Err(Lost::NotSent | Lost::Unknown) if outlasts => {
-                    this.answer_after_end(run, deadline, tally);
+                    let time = this.host.now()..deadline;
+                    this.lost_answers.clone().await_end(run, time, |has_ended| {
+                        if has_ended { tally.finish() } else { add(tally, Reached::unknown_node()) }
+                    });
                 }
                 Ok(Err(_)) | Err(_) => add(tally, Reached::unknown_node()),
             }
@@ -548,25 +551,13 @@ impl<H: Host> Publisher<H> {
         });
     }
 
-    /// Waits for the end of a run that did not answer, and has probably restarted. Then no member can miss the message.
-    fn answer_after_end(self: Arc<Self>, run: NodeRun, deadline: Instant, tally: Tally<Total>) {
-        if !self.peers.is_current(run) {
-            tally.finish();
-        } else if self.host.now() >= deadline {
-            add(tally, Reached::unknown_node());
-        } else {
-            let host = self.host.clone();
-            host.after(RETRY_INTERVAL, move || self.answer_after_end(run, deadline, tally));
-        }
-    }
-
     /// Whether publishes may be waiting for a node that has stopped answering.
     pub fn has_silent_peer(&self) -> bool {
         self.peers.monitor.is_any_silent()
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.waiting.load(Ordering::Acquire) + self.topics.lock().len() + self.reminders.len()
+        self.waiting.load(Ordering::Acquire) + self.topics.lock().len()
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) struct StandbyAudit {
 }
 
 impl StandbyAudit {
-    /// Whether to move copies to other zones now. A connection has no second copy while that moves, so this is rare.
+    /// Whether to move copies to other zones now. That needs a scan of all connections, so it is rare.
     pub(super) fn should_move(&mut self, now: Instant, elsewhere: BTreeSet<NodeRun>) -> bool {
         if !elsewhere.is_subset(&self.elsewhere) {
             self.move_at = Some(now + MOVE_DELAY);

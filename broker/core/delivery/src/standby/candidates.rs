@@ -71,7 +71,7 @@ impl<H: Host> Candidates<H> {
         }
     }
 
-    /// False while this node's replica is behind. Then it could give a standby up, but get no other.
+    /// False while this node's replica is behind. Then it could not finish the change of a standby.
     pub(super) fn can_be_named(&self) -> bool {
         !self.host.is_behind(self.peers.node())
     }

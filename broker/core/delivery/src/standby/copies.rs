@@ -28,18 +28,20 @@ use crate::local::Local;
 use crate::local::handle::Handle;
 use crate::local::jobs::Jobs;
 use crate::local::registry::Registry;
+use crate::peers::rpc::{Reply, Verdict};
 use crate::settings::FindProtocol;
 use crate::settings::RETRY_PAUSE;
 use crate::standby::gate::PublishGate;
 use crate::standby::payloads::Payloads;
+use crate::standby::stranded::{Reports, Stranded};
 use crate::tally::Tally;
 
 /// How long a copy is kept that the directory does not name, after its last record.
 pub(super) const UNNAMED_MAX: Duration = Duration::from_secs(30);
 /// Prolongs that for each entry of the directory. The owner names a standby only after its fan-outs, which grow with it.
 const UNNAMED_PER_ENTRY: Duration = Duration::from_millis(1);
-/// How often to look for copies to take over or to drop, in addition to each time a run joins or leaves.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often to look for copies to take over or to drop, and for stranded publishes, in addition to each time a run joins or leaves.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Prolongs that interval, so that the checks take a small part of one core at any size.
 const INTERVAL_PER_COPY: Duration = Duration::from_micros(200);
 
@@ -50,6 +52,7 @@ pub struct Copies<H: Host> {
     interest: Arc<Interest<H>>,
     newest: Arc<Newest<H>>,
     gate: Arc<PublishGate<H>>,
+    pub(crate) stranded: Arc<Stranded<H>>,
     find_protocol: FindProtocol,
     /// Changed only while `state` is locked.
     pub(crate) by_id: Arc<Registry<H>>,
@@ -82,6 +85,7 @@ impl<H: Host> Copies<H> {
         interest: &Arc<Interest<H>>,
         newest: &Arc<Newest<H>>,
         gate: &Arc<PublishGate<H>>,
+        stranded: Arc<Stranded<H>>,
         find_protocol: FindProtocol,
     ) -> Arc<Self> {
         Arc::new(Copies {
@@ -90,6 +94,7 @@ impl<H: Host> Copies<H> {
             interest: interest.clone(),
             newest: newest.clone(),
             gate: gate.clone(),
+            stranded,
             find_protocol,
             by_id: Arc::default(),
             empty: AtomicUsize::new(0),
@@ -140,6 +145,13 @@ impl<H: Host> Copies<H> {
     /// The copy of a connection of another node.
     pub fn get(&self, id: ConnectionId) -> Option<Arc<Handle<H>>> {
         self.by_id.get(id)
+    }
+
+    /// The owner is about to move the connection with this ID.
+    pub(crate) fn list_stranded(&self, id: &[u8]) -> Reply {
+        let copy = ConnectionId::try_from(id).ok().and_then(|id| self.get(id));
+        let stranded = copy.map(|copy| self.stranded.list(&copy, Duration::ZERO));
+        Reply { stranded: stranded.unwrap_or_default(), ..Verdict::Done.into() }
     }
 
     /// Applies records of another node, and continues once all that they ask for is done.
@@ -474,18 +486,26 @@ impl<H: Host> Copies<H> {
         (state.reviewed, state.is_reviewing) = (Some((epoch, now)), true);
         drop(state);
         let (this, done) = (self.clone(), self.clone());
-        let check = move |orphans: &mut usize, copy| *orphans += usize::from(this.check(now, copy));
-        self.local.slices.fold(self.by_id.iter(), 0, check, move |orphans| {
-            if orphans > 0 {
-                done.host.on_event(Event::Orphans(run, orphans));
-            }
-            done.state.lock().is_reviewing = false;
-            done.review();
-        });
+        let check = move |(orphans, reports): &mut (usize, Reports), copy| {
+            *orphans += usize::from(this.check(now, copy, reports));
+        };
+        self.local.slices.fold(
+            self.by_id.iter(),
+            Default::default(),
+            check,
+            move |(orphans, reports)| {
+                done.stranded.report(&reports);
+                if orphans > 0 {
+                    done.host.on_event(Event::Orphans(run, orphans));
+                }
+                done.state.lock().is_reviewing = false;
+                done.review();
+            },
+        );
     }
 
     /// True if the connection now waits for its takeover.
-    fn check(self: &Arc<Self>, now: Instant, copy: Arc<Handle<H>>) -> bool {
+    fn check(self: &Arc<Self>, now: Instant, copy: Arc<Handle<H>>, reports: &mut Reports) -> bool {
         let read = |session: &Session<_>| session.copied_from().zip(session.copied_at());
         let (Some((owner, copied_at)), run) = (copy.read(read), copy.owner) else { return false };
         let (is_wanted, is_orphan) = self.host.directory(|directory| {
@@ -507,6 +527,8 @@ impl<H: Host> Copies<H> {
         } else if is_orphan && copy.begin_takeover(now) {
             self.take_over_in_turn(&self.orphans, copy, drop);
             return true;
+        } else {
+            self.stranded.collect(&copy, owner, reports);
         }
         false
     }

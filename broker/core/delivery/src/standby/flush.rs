@@ -1,4 +1,4 @@
-//! Finds out when everything that other nodes have published so far has reached this node's members.
+//! Finds out when everything that the nodes have published so far has reached this node's members.
 //!
 //! A new standby has none of these messages. So its owner must have numbered them before the standby may take over.
 
@@ -100,7 +100,7 @@ impl<H: Host> Flushes<H> {
                     all.add(|is_done| *is_done &= is_flushed);
                 });
             }
-            all.finish();
+            this.interest.barriers.when_ended(|()| all.finish());
         });
     }
 

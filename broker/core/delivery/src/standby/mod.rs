@@ -1,7 +1,7 @@
 //! Gives connections of this node a standby, and hands them over.
 //!
 //! A standby is named in the directory only when it could continue at once: it has a copy, has joined the connection's topics,
-//! and everything that was published before has arrived at this node.
+//! and everything that was published before has arrived at this node. A standby that it replaces stays until then.
 
 mod audit;
 mod candidates;
@@ -14,12 +14,12 @@ mod moves;
 mod payloads;
 pub(crate) mod repairs;
 mod skips;
+pub(crate) mod stranded;
 pub(crate) mod successors;
 pub(crate) mod swaps;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use posthorn_session::{Session, StandbyEvent};
 use posthorn_types::connection::CloseCause;
@@ -37,12 +37,9 @@ use crate::standby::candidates::Candidates;
 use crate::standby::copies::UNNAMED_MAX;
 use crate::standby::flush::Flushes;
 use crate::standby::gate::PublishGate;
-use crate::tally::Once;
 
 /// How often this node tries to hand a connection over.
 const ATTEMPTS_MAX: u32 = 4;
-/// How long a returning client waits until all runs have answered.
-const ROLL_CALL_MAX: Duration = Duration::from_secs(1);
 
 /// The owner's side. [`Copies`](copies::Copies) is the standby's side.
 pub struct Standbys<H: Host> {
@@ -60,6 +57,12 @@ pub struct Standbys<H: Host> {
     drained: AtomicUsize,
     /// The connections of a drain that wait for a standby, or for its takeover.
     departing: AtomicUsize,
+}
+
+/// The runs that are still to be tried as the standby, the best first.
+struct Search {
+    runs: std::vec::IntoIter<NodeRun>,
+    replaced: Option<NodeRun>,
 }
 
 impl<H: Host> Standbys<H> {
@@ -97,7 +100,7 @@ impl<H: Host> Standbys<H> {
         }
         self.gate.stay_active();
         if handle.read(Session::is_suspended) {
-            self.assign_in_turn(handle.clone(), Box::new(drop));
+            self.assign_in_turn(handle.clone());
         } else if !self.are_copies_waiting() {
             self.assign_standby(handle, None, Box::new(drop));
         } else {
@@ -139,73 +142,17 @@ impl<H: Host> Standbys<H> {
         })
     }
 
-    /// Gives a connection to the run at which its client has returned, by making that run its standby first.
-    /// The client must have no socket. False if this node still has the connection.
-    pub fn move_to(self: &Arc<Self>, handle: &Arc<Handle<H>>, to: NodeRun, then: BoxThen<bool>) {
-        if self.host.is_behind(to.node) || !self.candidates.can_be_named() {
-            return then(false);
-        }
-        if handle.read(|session| session.is_protected() && session.standby() == Some(to)) {
-            return self.copy_and_move(handle, to, then);
-        }
-        // A new copy needs an answer from every run. If one hangs, the client must neither wait for its eviction nor lose
-        // its standby meanwhile.
-        if self.peers.other_runs().into_iter().any(|run| self.peers.is_silent(run)) {
-            return then(false);
-        }
-        let (this, connection, then) = (self.clone(), handle.clone(), Once::new(then));
-        let late = then.share();
-        self.host
-            .after(ROLL_CALL_MAX, move || late.take().into_iter().for_each(|then| then(false)));
-        self.flushes.flush(
-            handle.info.endpoint.api_id.clone(),
-            Box::new(move |have_answered| match then.take() {
-                Some(then) if have_answered => this.copy_and_move(&connection, to, then),
-                Some(then) => then(false),
-                None => (),
-            }),
-        );
-    }
-
-    fn copy_and_move(self: &Arc<Self>, handle: &Arc<Handle<H>>, to: NodeRun, then: BoxThen<bool>) {
-        let connection = handle.clone();
-        let on_copied: BoxThen<bool> = Box::new(move |_| {
-            if !connection.read(|session| session.is_protected() && session.standby() == Some(to)) {
-                return then(connection.has_moved());
-            }
-            let (asked, settled) = (connection.clone(), connection.clone());
-            let on_settled: Responder = Box::new(move |_| then(settled.has_moved()));
-            let ask = move |_| Self::ask_to_take_over(&asked, on_settled);
-            connection.with(|session, out| session.calls.when_quiet(Box::new(ask), out));
-        });
-        self.replace_standby(handle, to, on_copied);
-    }
-
+    /// Makes the first of these runs that takes a copy the standby. Tells whether one has. Otherwise the present standby stays.
     fn replace_standby(
         self: &Arc<Self>,
         handle: &Arc<Handle<H>>,
-        to: NodeRun,
-        on_copied: BoxThen<bool>,
+        mut runs: Vec<NodeRun>,
+        job: Option<Unfinished<H>>,
+        then: BoxThen<bool>,
     ) {
-        let (this, connection) = (self.clone(), handle.clone());
-        let copy = move || this.try_standbys(&connection, vec![to], None, on_copied);
-        match handle.read(Session::standby).filter(|standby| *standby != to) {
-            Some(other) => Self::dismiss(handle, other, copy),
-            None => copy(),
-        }
-    }
-
-    /// Gives up a standby that has not failed. It keeps its copy for as long as the directory names it.
-    fn dismiss(handle: &Arc<Handle<H>>, standby: NodeRun, then: impl FnOnce() + Send + 'static) {
-        let connection = handle.clone();
-        let on_removed = move |_| {
-            connection.with(|session, out| session.end_copy(standby, out));
-            then();
-        };
-        handle.with(|session, out| {
-            session.on_standby(StandbyEvent::Failed(standby), out);
-            session.when_settled(Box::new(on_removed), out);
-        });
+        let replaced = handle.read(Session::standby);
+        runs.retain(|run| Some(*run) != replaced);
+        self.clone().try_standbys(handle, Search { runs: runs.into_iter(), replaced }, job, then);
     }
 
     fn try_hand_over(self: &Arc<Self>, handle: &Arc<Handle<H>>, attempt: u32, then: BoxThen<bool>) {
@@ -267,48 +214,55 @@ impl<H: Host> Standbys<H> {
         job: Option<Unfinished<H>>,
         then: BoxThen<bool>,
     ) {
-        let mut candidates = self.candidates.of(handle);
-        candidates.reverse();
-        self.clone().try_standbys(handle, candidates, job, then);
+        let search = Search { runs: self.candidates.of(handle).into_iter(), replaced: None };
+        self.clone().try_standbys(handle, search, job, then);
     }
 
-    fn assign_in_turn(self: &Arc<Self>, handle: Arc<Handle<H>>, then: BoxThen<bool>) {
+    fn assign_in_turn(self: &Arc<Self>, handle: Arc<Handle<H>>) {
         let this = self.clone();
+        self.in_turn(move |job| this.assign_standby(&handle, Some(job), Box::new(drop)));
+    }
+
+    /// Begins a copy that no client waits for.
+    fn in_turn(&self, copy: impl Then<Unfinished<H>>) {
+        let paced = self.paced.clone();
         let waiting = self.repairs.begin();
         self.deferred.push(move |place| {
-            this.paced.clone().push(move |job| {
+            paced.push(move |job| {
                 drop((place, waiting));
-                this.assign_standby(&handle, Some(job), then);
+                copy(job);
             });
         });
     }
 
-    /// Copies the connection to one candidate after another, beginning with the last, until one is its standby.
+    /// Copies the connection to one run after another, until one is its standby.
     fn try_standbys(
         self: Arc<Self>,
         handle: &Arc<Handle<H>>,
-        mut candidates: Vec<NodeRun>,
+        mut search: Search,
         job: Option<Unfinished<H>>,
         then: BoxThen<bool>,
     ) {
-        let Some(standby) = candidates.pop() else {
+        let Some(standby) = search.runs.next() else {
             return then(false);
         };
         let this = self.clone();
         let connection = handle.clone();
         let is_paced = job.is_some();
+        let replaced = search.replaced;
         let on_settled: Responder = Box::new(move |settled| {
-            if settled.is_ok() || connection.is_over() || candidates.is_empty() {
-                then(settled.is_ok());
+            let is_done = settled.is_ok() && connection.read(Session::standby) != replaced;
+            if is_done || connection.is_over() || search.runs.len() == 0 {
+                then(is_done);
             } else if is_paced {
                 this.paced
                     .clone()
-                    .push(move |job| this.try_standbys(&connection, candidates, Some(job), then));
+                    .push(move |job| this.try_standbys(&connection, search, Some(job), then));
             } else {
-                this.try_standbys(&connection, candidates, None, then);
+                this.try_standbys(&connection, search, None, then);
             }
         });
-        self.copy_to(handle, standby, job, on_settled);
+        self.copy_to(handle, standby, replaced, job, on_settled);
         // Afterwards, so that a review which has just found the run evicted looks again.
         self.candidates.on_used(standby);
     }
@@ -317,13 +271,14 @@ impl<H: Host> Standbys<H> {
         &self,
         handle: &Arc<Handle<H>>,
         standby: NodeRun,
+        replaced: Option<NodeRun>,
         job: Option<Unfinished<H>>,
         on_settled: Responder,
     ) {
         self.gate.on_copy();
         let (now, connection, flushes) = (self.host.now(), handle.clone(), self.flushes.clone());
         handle.with(|session, out| {
-            let Some(first) = session.next_copy() else {
+            let Some(first) = session.next_copy(replaced) else {
                 return session.when_settled(on_settled, out);
             };
             let on_flushed: BoxThen<bool> = Box::new(move |is_flushed| {

@@ -1,6 +1,6 @@
 //! Moves copies away from standbys that are drained, behind, or in this node's zone.
 //!
-//! A connection has no second copy while that moves. So only a few move at a time, and none once the better runs refuse them.
+//! A connection has a third copy meanwhile. So only a few move at a time, and none once the better runs refuse them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,6 @@ use posthorn_types::sync::Mutex;
 
 use crate::host::{Host, Then};
 use crate::local::Local;
-use crate::local::backlog::Unfinished;
 use crate::local::handle::Handle;
 use crate::local::jobs::Jobs;
 use crate::peers::Peers;
@@ -33,15 +32,6 @@ pub(super) struct Moves<H: Host> {
     jobs: Arc<Jobs<H>>,
     /// The runs that are drained, once the copies have moved away from them.
     vacated: Mutex<BTreeSet<NodeRun>>,
-}
-
-/// The move of one connection's copy.
-struct Move<H: Host> {
-    moves: Arc<Moves<H>>,
-    handle: Arc<Handle<H>>,
-    /// Set once a better run has refused a copy of the same scan.
-    is_refused: Arc<AtomicBool>,
-    all: Tally<()>,
 }
 
 impl<H: Host> Moves<H> {
@@ -69,11 +59,17 @@ impl<H: Host> Moves<H> {
         let this = self.clone();
         let is_refused = Arc::new(AtomicBool::new(false));
         let visit = move |all: &mut Tally<()>, handle: Arc<Handle<H>>| {
-            let Some(standby) = this.misplaced(&handle) else { return };
-            if from.is_none_or(|from| from == standby) {
+            let is_meant = from.is_none() || from == handle.read(Session::standby);
+            if is_meant && !this.better_runs(&handle).is_empty() {
+                let moves = this.clone();
                 let is_refused = is_refused.clone();
-                let one = Move { moves: this.clone(), handle, is_refused, all: all.split() };
-                this.jobs.push(|job| one.begin(job));
+                let all = all.split();
+                this.jobs.push(move |place| {
+                    moves.move_copy(handle, is_refused, |()| {
+                        drop(place);
+                        all.finish();
+                    });
+                });
             }
         };
         slices.fold(registry.iter(), Tally::new((), then), visit, Tally::finish);
@@ -110,7 +106,7 @@ impl<H: Host> Moves<H> {
     }
 
     fn find_remaining(self: Arc<Self>, run: NodeRun) {
-        let is_there = move |own: &Session<_>| own.wants_standby() && own.standby() == Some(run);
+        let is_there = move |own: &Session<_>| own.wants_standby() && own.may_depend_on(run);
         let find =
             move |is_any: &mut bool, handle: Arc<Handle<H>>| *is_any |= handle.read(is_there);
         let local = self.local.clone();
@@ -124,42 +120,39 @@ impl<H: Host> Moves<H> {
         self.vacated.lock().insert(run);
     }
 
-    /// The connection's standby, if another run would be better.
-    fn misplaced(&self, handle: &Handle<H>) -> Option<NodeRun> {
-        let standby =
-            handle.read(|session| session.standby().filter(|_| session.wants_standby()))?;
-        let needed = match self.candidates.fitness(standby) {
-            Fitness::Apart | Fitness::Avoided { is_near: false } => return None,
-            Fitness::Near | Fitness::Avoided { is_near: true } => Fitness::Apart,
-            Fitness::Leaving => Fitness::Near,
+    /// `is_refused` is set once the better runs have refused a copy of the same scan.
+    fn move_copy(
+        self: Arc<Self>,
+        handle: Arc<Handle<H>>,
+        is_refused: Arc<AtomicBool>,
+        then: impl Then<()>,
+    ) {
+        self.standbys.clone().in_turn(move |job| {
+            let runs = self.better_runs(&handle);
+            if runs.is_empty() || is_refused.load(Ordering::Relaxed) {
+                return then(());
+            }
+            let connection = handle.clone();
+            let on_settled = move |is_replaced: bool| {
+                is_refused.fetch_or(!is_replaced && !connection.is_over(), Ordering::Relaxed);
+                then(());
+            };
+            self.standbys.replace_standby(&handle, runs, Some(job), Box::new(on_settled));
+        });
+    }
+
+    /// The runs that would be better than the connection's standby, the best first.
+    fn better_runs(&self, handle: &Handle<H>) -> Vec<NodeRun> {
+        let standby = handle.read(|session| session.standby().filter(|_| session.wants_standby()));
+        let needed = match standby.map(|run| self.candidates.fitness(run)) {
+            None | Some(Fitness::Apart | Fitness::Avoided { is_near: false }) => return Vec::new(),
+            Some(Fitness::Near | Fitness::Avoided { is_near: true }) => Fitness::Apart,
+            Some(Fitness::Leaving) => Fitness::Near,
         };
-        let best = *self.candidates.of(handle).first()?;
         // A new copy needs an answer from every run.
         let can_copy = !self.peers.monitor.is_any_silent() && self.candidates.can_be_named();
-        (self.candidates.fitness(best) <= needed && can_copy).then_some(standby)
-    }
-}
-
-impl<H: Host> Move<H> {
-    fn begin(self, job: Unfinished<H>) {
-        let is_refused = self.is_refused.load(Ordering::Relaxed);
-        match self.moves.misplaced(&self.handle).filter(|_| !is_refused) {
-            Some(former) => Standbys::dismiss(&self.handle.clone(), former, || self.copy(job)),
-            None => self.all.finish(),
-        }
-    }
-
-    fn copy(self, job: Unfinished<H>) {
-        let standbys = self.moves.standbys.clone();
-        standbys.assign_in_turn(self.handle.clone(), Box::new(|_| self.finish(job)));
-    }
-
-    fn finish(self, job: Unfinished<H>) {
-        if self.handle.read(Session::needs_standby) || self.moves.misplaced(&self.handle).is_some()
-        {
-            self.is_refused.store(true, Ordering::Relaxed);
-        }
-        drop(job);
-        self.all.finish();
+        let mut runs = self.candidates.of(handle);
+        runs.retain(|run| can_copy && self.candidates.fitness(*run) <= needed);
+        runs
     }
 }

@@ -117,7 +117,7 @@ impl<H: Host> Repairs<H> {
             *lacking += usize::from(was_seen);
             let handle = replaces.then(|| this.local.registry.get(id)).flatten();
             if let Some(handle) = handle.filter(|handle| handle.read(Session::needs_standby)) {
-                this.standbys.assign_in_turn(handle, Box::new(drop));
+                this.standbys.assign_in_turn(handle);
             }
         };
         let this = self.clone();

@@ -1,11 +1,11 @@
 //! Moves a connection to the node that relays its client, while the client keeps its socket.
 //!
-//! 1. That node becomes the standby, unless it is already.
+//! 1. That node becomes the standby, unless it is already. If that would cost the second zone, the client stays relayed.
 //! 2. The owner makes an empty copy at its own node. After a flush, that copy gets every message that the owner has not numbered.
 //! 3. In a quiet moment, the owner fills that copy, and asks the standby to take over.
 //! 4. One update of the directory exchanges owner and standby.
 //!
-//! From step 2 on, either node can fail, and the other continues the connection. Only steps 3 and 4 delay the client.
+//! A connection with two copies survives the failure of any node at each step. Only steps 3 and 4 delay the client.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,17 +22,15 @@ use crate::local::Local;
 use crate::local::backlog::Unfinished;
 use crate::local::handle::Handle;
 use crate::local::jobs::Jobs;
-use crate::settings::{REVIEW_INTERVAL, Settings};
+use crate::settings::REVIEW_INTERVAL;
 use crate::standby::Standbys;
 use crate::standby::candidates::Fitness;
 use crate::standby::copies::Copies;
 use crate::standby::moves::MOVING_SHARE;
 use crate::tally::Tally;
 
-/// The pause after a node has refused a copy. Each attempt costs the connection its standby for a moment.
+/// The pause after a node has refused a copy, or was in the wrong zone.
 const REFUSED_PAUSE: Duration = Duration::from_secs(30);
-/// The time until an eviction, as a multiple of [`Settings::standby_timeout`].
-const EVICTION_TIMEOUTS: u32 = 5;
 const PROOF_AGE_MAX: Duration = Duration::from_millis(50);
 
 pub struct Swaps<H: Host> {
@@ -40,8 +38,6 @@ pub struct Swaps<H: Host> {
     local: Arc<Local<H>>,
     standbys: Arc<Standbys<H>>,
     copies: Arc<Copies<H>>,
-    /// A client often returns because something fails. So its connection gives no standby up until an eviction would have come.
-    settling: Duration,
     /// Step 1, and steps 3 and 4.
     copying: Arc<Jobs<H>>,
     swapping: Arc<Jobs<H>>,
@@ -63,7 +59,7 @@ pub struct Swap<H: Host> {
     swaps: Arc<Swaps<H>>,
     handle: Arc<Handle<H>>,
     terms: Terms,
-    /// Absent if the connection has only one copy, or should have the second in another zone.
+    /// Absent if the connection has only one copy.
     copy: Option<Arc<Handle<H>>>,
     job: Option<Unfinished<H>>,
 }
@@ -73,27 +69,20 @@ impl<H: Host> Swaps<H> {
         local: &Arc<Local<H>>,
         standbys: &Arc<Standbys<H>>,
         copies: &Arc<Copies<H>>,
-        settings: Settings,
     ) -> Arc<Self> {
         Arc::new(Swaps {
             host: standbys.host.clone(),
             local: local.clone(),
             standbys: standbys.clone(),
             copies: copies.clone(),
-            settling: settings.standby_timeout * EVICTION_TIMEOUTS,
             copying: Jobs::new(&standbys.host, &local.repairing, local.window()),
             swapping: local.parallel_jobs(&local.copying),
             proof: Mutex::default(),
         })
     }
 
-    /// Makes steps 1 and 2 for a client that is relayed since this time.
-    pub fn prepare(
-        self: &Arc<Self>,
-        handle: Arc<Handle<H>>,
-        since: Instant,
-        then: BoxThen<Prepared<H>>,
-    ) {
+    /// Makes steps 1 and 2.
+    pub fn prepare(self: &Arc<Self>, handle: Arc<Handle<H>>, then: BoxThen<Prepared<H>>) {
         let Some(to) = self.target(&handle) else { return then(Err(REVIEW_INTERVAL)) };
         let this = self.clone();
         if handle.read(Session::standby) == Some(to) {
@@ -101,17 +90,11 @@ impl<H: Host> Swaps<H> {
             let on_named: Responder = Box::new(move |_| this.copy_here(connection, then));
             return handle.with(|session, out| session.when_settled(on_named, out));
         }
-        if handle.read(Session::lacks_standby) || self.host.now() < since + self.settling {
+        if handle.read(Session::lacks_standby) {
             return then(Err(REVIEW_INTERVAL));
         }
         self.copying.set_limit(self.local.window().max(self.local.registry.len() / MOVING_SHARE));
-        // A new copy needs an answer from every run, so ask them before the standby is given up.
-        let connection = handle.clone();
-        let on_flushed = move |have_answered| match have_answered {
-            true => this.copying.clone().push(move |job| this.copy_there(handle, job, then)),
-            false => then(Err(REVIEW_INTERVAL)),
-        };
-        self.flush_and_commit(&connection, on_flushed);
+        self.copying.push(move |job| this.copy_there(handle, job, then));
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -132,7 +115,12 @@ impl<H: Host> Swaps<H> {
     }
 
     /// The next step holds the client's messages until a commit. So it waits here while the disks make none.
-    fn flush_and_commit(self: &Arc<Self>, handle: &Handle<H>, then: impl Then<bool>) {
+    fn flush_and_commit(
+        self: &Arc<Self>,
+        handle: Arc<Handle<H>>,
+        to: NodeRun,
+        then: impl Then<bool>,
+    ) {
         let this = self.clone();
         let run = handle.owner;
         let on_flushed = move |is_flushed: bool| {
@@ -151,7 +139,7 @@ impl<H: Host> Swaps<H> {
             this.host
                 .when_committed(run, change, move |is_committed| then(is_flushed && is_committed));
         };
-        self.standbys.flushes.flush(handle.info.endpoint.api_id.clone(), Box::new(on_flushed));
+        self.copies.stranded.clone().flush(handle, to, on_flushed);
     }
 
     fn copy_there(
@@ -161,27 +149,28 @@ impl<H: Host> Swaps<H> {
         then: BoxThen<Prepared<H>>,
     ) {
         let Some(to) = self.target(&handle) else { return then(Err(REVIEW_INTERVAL)) };
+        let zones = self.host.zones();
+        let is_apart = |run: NodeRun| zones.are_apart(handle.owner.node, run.node);
+        let kept = handle.read(|session| session.standby().filter(|_| session.wants_standby()));
+        if kept.is_some_and(is_apart) && !is_apart(to) {
+            return then(Err(REFUSED_PAUSE));
+        }
         let standbys = self.standbys.clone();
         let connection = handle.clone();
-        let on_copied = move |is_copied| {
+        let on_copied = move |_| {
             drop(job);
-            if is_copied {
+            if handle.read(Session::standby) == Some(to) {
                 return self.copy_here(handle, then);
-            }
-            if handle.read(Session::needs_standby) {
-                self.standbys.keep_standby(&handle);
             }
             then(Err(REFUSED_PAUSE));
         };
-        standbys.replace_standby(&connection, to, Box::new(on_copied));
+        standbys.replace_standby(&connection, vec![to], None, Box::new(on_copied));
     }
 
     fn copy_here(self: Arc<Self>, handle: Arc<Handle<H>>, then: BoxThen<Prepared<H>>) {
-        let best = self.standbys.candidates.of(&handle).first().copied();
         let found = handle.with(|session, _| {
             let terms = Terms::of(session)?;
-            let keeps_copy = session.wants_standby() && best == Some(terms.to);
-            Some((terms, keeps_copy.then(|| swap::empty_copy(session, &handle.info))))
+            Some((terms, session.wants_standby().then(|| swap::empty_copy(session, &handle.info))))
         });
         let Some((terms, record)) = found else { return then(Err(REVIEW_INTERVAL)) };
         let id = handle.info.connection;
@@ -190,6 +179,7 @@ impl<H: Host> Swaps<H> {
             return then(Err(REVIEW_INTERVAL));
         }
         let connection = handle.clone();
+        let to = terms.to;
         let swapping = self.swapping.clone();
         let mut swap = Swap { swaps: self.clone(), handle, terms, copy, job: None };
         let on_flushed = move |is_flushed| match is_flushed {
@@ -199,7 +189,7 @@ impl<H: Host> Swaps<H> {
             }),
             false => then(Err(REVIEW_INTERVAL)),
         };
-        self.flush_and_commit(&connection, on_flushed);
+        self.flush_and_commit(connection, to, on_flushed);
     }
 }
 

@@ -1,6 +1,5 @@
 //! The steps before a standby may take over, and what its copy has by then.
 
-use posthorn_cluster::update_batcher::Change;
 use posthorn_session::effects::{Effects, ToStandby};
 use posthorn_session::profile::Profile;
 use posthorn_session::record::Numbered;
@@ -22,28 +21,6 @@ fn a_standby_is_named_only_after_its_copy_and_a_flush() {
         node.host.reply("flush", Ok(PeerReply::Flush(is_flushed)));
         assert_eq!(handle.read(Session::is_protected), is_flushed);
     }
-}
-
-#[test]
-fn a_connection_does_not_begin_to_move_while_a_run_hangs() {
-    let (node, results) = (node(&[HERE, OTHER]), Results::new());
-    node.standbys.move_to(&open(&node, 1, "room"), OTHER, results.push());
-    node.host.pass_ms(1000);
-    assert_eq!(results.take(), [false]);
-    node.host.reply("flush", Ok(PeerReply::Flush(true)));
-    assert!(!node.host.sent().contains(&"records"));
-}
-
-#[test]
-fn a_dismissed_standby_is_told_to_drop_its_copy() {
-    let node = node(&[HERE, OTHER]);
-    let handle = open(&node, 1, "room");
-    node.host.change(HERE, Change::Opened(handle.info.connection, handle.info.encode().into()));
-    node.standbys.keep_standby(&handle);
-    node.host.reply("records", Ok(PeerReply::Records(Vec::new())));
-    node.host.reply("flush", Ok(PeerReply::Flush(true)));
-    Standbys::dismiss(&handle, OTHER, || ());
-    assert_eq!((node.host.sent(), handle.read(Session::standby)), (vec!["records"], None));
 }
 
 #[test]
@@ -95,7 +72,9 @@ fn copies_leave_a_drained_run_a_few_at_a_time() {
     node.local.replicator.silent_standbys().insert(third, node.host.now());
     node.repairs.on_leaving(OTHER);
     node.host.pass_ms(10_000);
-    assert_eq!((node.repairs.on_leaving(OTHER), node.local.unprotected.len()), (false, 8));
+    assert_eq!((node.repairs.on_leaving(OTHER), node.local.unprotected.len()), (false, 0));
+    let is_moving = |own: &Session<_>| own.may_depend_on(OTHER) && own.may_depend_on(third);
+    assert_eq!(handles.iter().filter(|handle| handle.read(is_moving)).count(), 8);
     node.host.confirm_all();
     assert_eq!((node.repairs.on_leaving(OTHER), node.local.unprotected.len()), (true, 0));
     assert!(handles.iter().all(|handle| handle.read(Session::standby) == Some(third)));
@@ -118,13 +97,11 @@ fn a_flush_waits_for_earlier_barriers_but_not_for_later_ones() {
 }
 
 #[test]
-fn a_run_that_is_behind_gets_no_connection_and_loses_its_copies() {
+fn a_run_that_is_behind_loses_its_copies() {
     let third = NodeRun { node: posthorn_types::ids::NodeId(2), incarnation: 1 };
-    let (node, results) = (node(&[HERE, OTHER, third]), Results::new());
+    let node = node(&[HERE, OTHER, third]);
     let handles = open_protected(&node, 20);
     node.host.fall_behind(OTHER);
-    handles.iter().for_each(|handle| node.standbys.move_to(handle, OTHER, results.push()));
-    assert_eq!(results.take(), [false; 20]);
     node.repairs.review();
     node.host.confirm_all();
     assert!(handles.iter().all(|handle| handle.read(Session::standby) == Some(third)));

@@ -30,6 +30,9 @@ use crate::world::World;
 const TIMEOUT: Duration = Duration::from_secs(4);
 const TIME_TO_LIVE: Duration = Duration::from_millis(300);
 
+pub(crate) const SEND: What =
+    What::Send { progress: Progress::Accepted, expires: false, has_key: false };
+
 /// The place of a call among all. It is also the text of its message, and the name of its group.
 pub(crate) type CallId = usize;
 
@@ -43,7 +46,7 @@ pub(crate) struct Call {
     pub(crate) life: u64,
     pub(crate) run: Option<NodeRun>,
     /// The clients that it is certain to be for, as long as they live.
-    clients: Vec<ConnectionId>,
+    pub(crate) clients: Vec<ConnectionId>,
     /// Where they were when it began.
     places: BTreeSet<Place>,
     pub(crate) attempts: u32,
@@ -64,7 +67,14 @@ pub(crate) enum Target {
 
 #[derive(Debug, Clone)]
 pub(crate) enum What {
-    Send { progress: Progress, expires: bool, has_key: bool },
+    Send {
+        progress: Progress,
+        expires: bool,
+        has_key: bool,
+    },
+    /// Publishes to the members whose tag has this value.
+    SendIf(Arc<str>),
+    Tag(Arc<str>),
     Join(Arc<str>),
     Remove(Arc<str>),
     Revoke(Arc<str>),
@@ -102,6 +112,8 @@ impl Call {
                     ..Post::new(Message::text(text))
                 });
             }
+            What::SendIf(_) => return Command::Post(Post::new(Message::text(self.id.to_string()))),
+            What::Tag(value) => Change::SetTags([("plan".into(), (**value).into())].into()),
             What::Count => return Command::Get,
             What::Join(group) => Change::AddToGroups(vec![group.clone()], Replay::default()),
             What::Remove(group) => Change::RemoveFromGroups(vec![group.clone()]),
@@ -125,6 +137,9 @@ impl World {
             let ids: Vec<_> = self.clients.keys().copied().filter(|id| !is_visitor(*id)).collect();
             let Some(id) = self.chance.pick(&ids) else { return };
             let (target, what) = self.choose(id);
+            if let What::Tag(value) = &what {
+                self.begin(Target::Many(Audience::User(user_of(id))), What::SendIf(value.clone()));
+            }
             self.begin(target, what);
         }
     }
@@ -152,6 +167,7 @@ impl World {
                 Target::Many(Audience::Group(memberships::GROUP.into())),
                 What::Send { progress, expires, has_key: self.chance.one_in(2) },
             ),
+            (72..78, _) => (either, What::Tag(name)),
             _ => (any, What::Send { progress, expires, has_key: self.chance.one_in(2) }),
         }
     }
@@ -161,6 +177,11 @@ impl World {
     }
 
     pub(crate) fn begin(&mut self, target: Target, what: What) {
+        let index = self.chance.below(self.machines.len() as u64) as usize;
+        self.begin_at(index, target, what);
+    }
+
+    pub(crate) fn begin_at(&mut self, index: usize, target: Target, what: What) {
         let (id, mut clients) = (self.calls.len(), Vec::new());
         for (connection, client) in &mut self.clients {
             let is_for = match &target {
@@ -194,12 +215,10 @@ impl World {
             succeeded_at,
             followed_by: None,
         });
-        self.attempt(id);
+        self.attempt(index, id);
     }
 
-    /// Makes the call at any node.
-    fn attempt(&mut self, id: CallId) {
-        let index = self.chance.below(self.machines.len() as u64) as usize;
+    fn attempt(&mut self, index: usize, id: CallId) {
         self.trace(format_args!("machine {index} gets call {id}"));
         let Some(process) = &self.machines[index].process else { return };
         let (call, outcomes) = (&mut self.calls[id], self.outcomes.clone());
@@ -220,7 +239,11 @@ impl World {
                 let is_publish = command.post().is_some() && id.is_multiple_of(4);
                 let client_of =
                     process.run().filter(|run| is_publish && self.truth.is_current(*run));
-                let request = AudienceRequest::new(topic, command);
+                let mut request = AudienceRequest::new(topic, command);
+                if let What::SendIf(value) = &call.what {
+                    request.filter =
+                        Some(format!("tags/plan eq '{value}'").parse().expect("a filter"));
+                }
                 process.delivery.publisher.send(request, deadline, client_of, Box::new(report));
             }
         }
@@ -256,7 +279,8 @@ impl World {
     pub(crate) fn repeat(&mut self, id: CallId) {
         let Call { what, attempts, .. } = &self.calls[id];
         if matches!(what, What::Send { has_key: true, expires: false, .. }) && *attempts < 4 {
-            self.attempt(id);
+            let index = self.chance.below(self.machines.len() as u64) as usize;
+            self.attempt(index, id);
         }
     }
 
@@ -307,7 +331,7 @@ impl World {
                     client.groups.insert(group.clone(), false);
                     self.coverage.count(Happened::LeftGroup);
                 }
-                What::Remove(_) => (),
+                What::Remove(_) | What::SendIf(_) | What::Tag(_) => (),
                 What::Revoke(group) => client.revoked.push(group.clone()),
                 What::Close => client.is_dead = Some(format!("was closed: {call:?}")),
             }
@@ -344,11 +368,8 @@ impl World {
         match &self.calls[id].what {
             _ if self.calm => (),
             // The publisher's replica may not have the group yet.
-            What::Join(group) => {
-                let what =
-                    What::Send { progress: Progress::Accepted, expires: false, has_key: false };
-                self.begin(Target::Many(Audience::Group(group.clone())), what);
-            }
+            What::Join(group) => self.begin(Target::Many(Audience::Group(group.clone())), SEND),
+            What::SendIf(_) => self.begin(self.calls[id].target.clone(), SEND),
             // The answer was lost. Members may have moved since the first attempt.
             What::Send { .. } if self.calls[id].audience().is_some() && self.chance.one_in(4) => {
                 self.repeat(id);

@@ -86,8 +86,11 @@ pub(crate) fn user_of(id: ConnectionId) -> Arc<str> {
 impl World {
     /// A cluster without faults, and its only client, which is at machine 0.
     pub(crate) fn calm_with_client(kind: Kind) -> (World, ConnectionId) {
-        let mut world =
-            (0..).map(|seed| World::new(seed, false)).find(|own| own.is_gentle).expect("a seed");
+        let world = (0..).map(|seed| World::new(seed, false)).find(|own| own.is_gentle);
+        World::with_client(world.expect("a seed"), kind)
+    }
+
+    pub(crate) fn with_client(mut world: World, kind: Kind) -> (World, ConnectionId) {
         world.calm = true;
         (0..600).for_each(|_| world.step_nodes());
         let connect = |_| {
@@ -246,11 +249,13 @@ impl World {
         }
         if let Some(audience) = call.audience() {
             let newest = client.newest.entry(audience.clone()).or_default();
-            // Only the publishing run knows which nodes a publish has succeeded without.
-            let is_known = call.run.is_some_and(|run| {
-                let process = self.machines[run.node.0 as usize].process.as_ref();
-                self.truth.is_current(run) && process.is_some_and(|own| own.life == call.life)
-            });
+            // Only the publishing run knows which nodes a publish has succeeded without. That
+            // matters only to a member that has joined since.
+            let is_known = call.clients.contains(&id)
+                || call.run.is_some_and(|run| {
+                    let process = self.machines[run.node.0 as usize].process.as_ref();
+                    self.truth.is_current(run) && process.is_some_and(|own| own.life == call.life)
+                });
             assert!(
                 !(lives && is_known && call.precedes(*newest)),
                 "{id} has the wrong order: it got {call:?} after {:?}",

@@ -5,6 +5,7 @@ pub(crate) enum Happened {
     Opened,
     /// A client has kept its socket while its connection moved to that node.
     Swapped,
+    StalledInSwap,
     Evicted,
     Repeated,
     Fenced,
@@ -146,6 +147,7 @@ impl Coverage {
         Happened::TakenOver,
         Happened::GivenAway,
         Happened::Swapped,
+        Happened::StalledInSwap,
         Happened::Received,
         Happened::BackendCalled,
         Happened::CallWithdrawn,

@@ -66,6 +66,7 @@ impl World {
         // A frame that is held up delays those behind it.
         let is_slow = [from, index].iter().any(|end| self.waits_for(*end, Slow::Link));
         let (mut arrives, mut records_left) = (there && !is_slow, self.records_per_step(index));
+        arrives &= !self.is_stalled(index);
         for frame in frames.iter_mut() {
             frame.is_sent |= there && receiver.is_some() && is_given_up == Some(false);
             if frame.body.is_some() {
@@ -82,6 +83,9 @@ impl World {
             {
                 let slot = frame.answer.clone();
                 receiver.on_request(to, body, move |reply| *slot.lock() = Some(reply));
+            }
+            if self.is_stalled(from) {
+                continue;
             }
             let answer = frame.answer.lock().take_if(|_| back && !self.chance.one_in(4));
             let result = match answer {

@@ -29,6 +29,7 @@ mod last_message;
 mod late_publishes;
 mod links;
 mod memberships;
+mod moves;
 mod network;
 mod process;
 mod promises;

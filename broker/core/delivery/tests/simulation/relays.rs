@@ -1,7 +1,7 @@
 //! Clients that have their socket at another node than their connection. Like the edge, it performs the steps of their swaps.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use posthorn_delivery::Prepared;
@@ -19,6 +19,9 @@ use crate::host::{Handle, SimulatedHost};
 use crate::tasks::Task;
 use crate::world::World;
 
+/// Long enough to count as silent, and too short for an eviction.
+pub(crate) const STALL_MAX: Duration = Duration::from_millis(1400);
+
 /// A machine and its process.
 type Place = (usize, u64);
 
@@ -26,7 +29,6 @@ pub(crate) struct Relay {
     handle: Arc<Handle>,
     owner: Place,
     socket: Place,
-    since: Instant,
     step: Step,
 }
 
@@ -122,9 +124,7 @@ impl World {
         let node = process.node;
         let Some(handle) = self.task(owner, id).map(|task| task.handle.clone()) else { return };
         handle.with(|session, _| session.set_relay(Some(node)));
-        let since = self.start + self.now;
-        self.relays
-            .insert(id, Relay { handle, owner, socket, since, step: Step::Pausing(self.now) });
+        self.relays.insert(id, Relay { handle, owner, socket, step: Step::Pausing(self.now) });
     }
 
     pub(crate) fn turn_relays(&mut self) {
@@ -153,13 +153,22 @@ impl World {
             relay.handle.read(Session::relay)?;
             self.clients.get(&id).filter(|client| client.at == Some(relay.owner))?;
         }
+        if !self.calm
+            && self.stall.is_none_or(|(_, until)| until < self.now)
+            && self.chance.one_in(300)
+        {
+            let (index, _) = if self.chance.one_in(2) { relay.owner } else { relay.socket };
+            self.stall = Some((index, self.now + self.chance.up_to(STALL_MAX)));
+            self.coverage.count(Happened::StalledInSwap);
+        }
         match &relay.step {
+            _ if self.is_stalled(relay.owner.0) => (),
             Step::Pausing(until) if self.now < *until => (),
             Step::Pausing(_) => {
                 let prepared = Arc::<Mutex<_>>::default();
                 relay.step = Step::Preparing(prepared.clone());
                 let report = move |own| *prepared.lock() = Some(own);
-                swaps.prepare(relay.handle.clone(), relay.since, Box::new(report));
+                swaps.prepare(relay.handle.clone(), Box::new(report));
             }
             Step::Preparing(prepared) => {
                 let taken = prepared.lock().take();
@@ -218,7 +227,7 @@ impl World {
     }
 
     /// The machines of the owner and the standby, if both have their copies.
-    fn nodes_of(&self, id: ConnectionId) -> Option<[usize; 2]> {
+    pub(crate) fn nodes_of(&self, id: ConnectionId) -> Option<[usize; 2]> {
         let handle = self
             .living()
             .find(|own| own.info.connection == id && own.read(Session::is_protected))?;

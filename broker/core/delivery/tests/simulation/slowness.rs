@@ -53,6 +53,10 @@ impl World {
         }
     }
 
+    pub(crate) fn is_stalled(&self, index: usize) -> bool {
+        self.stall.is_some_and(|(machine, until)| machine == index && self.now < until)
+    }
+
     /// Whether this part of a machine does nothing in this step.
     pub(crate) fn waits_for(&self, index: usize, part: Slow) -> bool {
         let period = match part {

@@ -99,6 +99,8 @@ pub(crate) struct World {
     pub(crate) sizes: Sizes,
     /// The machine that is slow, and until when.
     pub(crate) slow: Option<(usize, Slow, Duration)>,
+    /// The machine whose process stands still, and until when.
+    pub(crate) stall: Option<(usize, Duration)>,
     pub(crate) has_differing_settings: bool,
     pub(crate) calm: bool,
     pub(crate) coverage: Coverage,
@@ -189,6 +191,7 @@ impl World {
                 _ => Sizes::default(),
             },
             slow: None,
+            stall: None,
             has_differing_settings: seed % 7 < 3,
             calm: false,
             coverage: Coverage::default(),
@@ -290,7 +293,7 @@ impl World {
         }
         self.operate();
         for index in 0..self.machines.len() {
-            if self.waits_for(index, Slow::Processor) {
+            if self.waits_for(index, Slow::Processor) || self.is_stalled(index) {
                 continue;
             }
             if !self.waits_for(index, Slow::Disk) && !self.waits_for(index, Slow::HungDisk) {

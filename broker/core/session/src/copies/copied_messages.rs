@@ -10,8 +10,8 @@
 //! * After the standby has taken over, each message that it received in either way has one number, unless the owner has passed
 //!   over it. Those of one publisher for one topic are in order.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Instant;
 
 use posthorn_types::message::filter::Filter;
 use posthorn_types::message::frame::SharedFrame;
@@ -21,10 +21,6 @@ use posthorn_types::message::topic::TopicId;
 use crate::messages::awaited::AwaitedMessage;
 use crate::messages::resend::{Pushed, ResendBuffer, ResendLimits};
 use crate::record::MessageRecord;
-
-/// The owner has rejected a message if it sends a record this much later, and has still not numbered it. Its silence shows nothing:
-/// it may have failed, and a takeover can wait for minutes.
-const UNNUMBERED_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub struct CopiedMessages {
@@ -163,12 +159,15 @@ impl CopiedMessages {
         self.unnumbered.push_back(Unnumbered { id, frame, expires_at, since: now, filter: None });
     }
 
-    /// Drops the messages that the owner would have numbered before its record at this time.
-    pub(crate) fn drop_rejected(&mut self, at: Instant) {
-        self.dropped.retain(|(_, since)| is_recent(at, *since));
-        while self.unnumbered.front().is_some_and(|first| !is_recent(at, first.since)) {
-            self.take_unnumbered(0);
+    /// The last message without a number of each publisher and topic, among those that are old.
+    pub(crate) fn unnumbered(&self, is_old: impl Fn(Instant) -> bool) -> Vec<PublicationId> {
+        let kept = self.unnumbered.iter().map(|own| (own.id, own.since));
+        let mut last = BTreeMap::new();
+        for (id, _) in kept.chain(self.dropped.iter().copied()).filter(|own| is_old(own.1)) {
+            let known = last.entry((id.publisher, id.topic)).or_insert(id);
+            *known = id.max(*known);
         }
+        last.into_values().collect()
     }
 
     pub(crate) fn on_filtered(&mut self, id: PublicationId, filter: &Filter) {
@@ -237,12 +236,10 @@ impl CopiedMessages {
     }
 }
 
-fn is_recent(now: Instant, since: Instant) -> bool {
-    now.saturating_duration_since(since) <= UNNUMBERED_MAX
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use posthorn_types::ids::{NodeId, NodeRun};
     use posthorn_types::message::content::{Content, DataType};
     use posthorn_types::message::post::Source;
@@ -289,11 +286,10 @@ mod tests {
     #[test]
     fn a_takeover_that_waits_for_minutes_loses_no_message() {
         let (now, mut copy) = (Instant::now(), CopiedMessages::new(1, 0, Received::default()));
-        let later = now + UNNUMBERED_MAX * 3;
+        let later = now + Duration::from_secs(180);
         copy.on_published(now, LIMITS, id(1), (frame(), None));
         // The node has not come to this copy yet.
         copy.on_published(later, LIMITS, id(2), (frame(), None));
-        copy.drop_rejected(now);
         copy.on_last_record(later);
         assert_eq!(copy.take_over(later, LIMITS, drop).0.len(), 2);
     }

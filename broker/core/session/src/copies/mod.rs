@@ -3,6 +3,7 @@
 pub(crate) mod copied_messages;
 pub mod permit;
 pub mod protection;
+mod replacement;
 pub(crate) mod replication;
 pub(crate) mod standby;
 pub mod untold;

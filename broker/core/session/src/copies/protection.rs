@@ -14,6 +14,8 @@
 //! An owner that gives the connection away goes from Protected to HandingOver. From there, it continues as if it was protected,
 //! but does not take refused records for a failure: the standby is taking over.
 //!
+//! A connection stays Protected while a further copy replaces its standby (`replacement`).
+//!
 //! The owner sends the standby *records* of what changes, in order. An effect is what must not happen before the standby
 //! has the records so far: writing a message to the client, or telling a sender that a message was accepted.
 //!
@@ -30,6 +32,7 @@ use std::collections::VecDeque;
 
 use posthorn_types::ids::NodeRun;
 
+use crate::copies::replacement::{RANGE, Replacement, Step};
 use crate::effects::Change;
 
 /// `T` is an effect.
@@ -42,6 +45,10 @@ pub struct Protection<T> {
     confirmed: u64,
     /// With the number of the record that must be confirmed first.
     held: VecDeque<(u64, T)>,
+    /// Set only in the state `Protected`.
+    replacement: Option<Box<Replacement>>,
+    /// Replacements may have used the numbers up to this one.
+    reserved: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,7 +100,14 @@ pub struct Cancelled<T> {
 
 impl<T> Default for Protection<T> {
     fn default() -> Protection<T> {
-        Protection { state: State::Alone, sent: 0, confirmed: 0, held: VecDeque::new() }
+        Protection {
+            state: State::Alone,
+            sent: 0,
+            confirmed: 0,
+            held: VecDeque::new(),
+            replacement: None,
+            reserved: 0,
+        }
     }
 }
 
@@ -104,7 +118,7 @@ impl<T> Protection<T> {
             state: State::Protected { standby },
             sent: record,
             confirmed: record,
-            held: VecDeque::new(),
+            ..Protection::default()
         }
     }
 
@@ -116,6 +130,22 @@ impl<T> Protection<T> {
     /// Whether the standby can take over.
     pub fn is_protected(&self) -> bool {
         matches!(self.state, State::Protected { .. })
+    }
+
+    /// Whether the standby can take over, and is not being replaced.
+    pub fn is_settled(&self) -> bool {
+        self.is_protected() && self.replacement.is_none()
+    }
+
+    /// Whether the directory may name the standby's replacement instead of it.
+    pub fn may_be_replaced(&self) -> bool {
+        self.replacement.as_ref().is_some_and(|own| own.step == Step::Naming)
+    }
+
+    /// The nodes that receive records, with the number that the last record has for each.
+    pub fn receivers(&self) -> impl Iterator<Item = (NodeRun, u64)> + use<T> {
+        let next = self.replacement.as_ref().map(|own| (own.standby, self.sent + own.offset));
+        self.standby().map(|standby| (standby, self.sent)).into_iter().chain(next)
     }
 
     pub fn has_moved(&self) -> bool {
@@ -135,7 +165,8 @@ impl<T> Protection<T> {
 
     /// Whether the directory may name this standby, and effects may wait for it.
     pub fn may_depend_on(&self, run: NodeRun) -> bool {
-        self.standby() == Some(run) || matches!(self.state, State::Removing { .. } | State::Moved)
+        self.receivers().any(|(own, _)| own == run)
+            || matches!(self.state, State::Removing { .. } | State::Moved)
     }
 
     /// Whether the standby was asked to take over.
@@ -153,9 +184,10 @@ impl<T> Protection<T> {
         matches!(self.state, State::Naming { .. } | State::Protected { .. })
     }
 
-    /// The standby has all records up to this one.
+    /// The standby and its replacement have all records up to this one.
     pub fn confirmed(&self) -> u64 {
-        self.confirmed
+        let next = self.replacement.as_ref().map_or(u64::MAX, |own| own.confirmed - own.offset);
+        self.confirmed.min(next)
     }
 
     /// The number that the next record gets.
@@ -163,13 +195,28 @@ impl<T> Protection<T> {
         self.sent + 1
     }
 
-    /// Chooses a standby. The caller then sends it `records`, which contain all that it must know. Returns the number of the
-    /// first. The connection must be alone.
+    /// The number of the first record of a new copy.
+    pub fn next_copy(&self) -> u64 {
+        let distance = if self.is_alone() { 0 } else { RANGE };
+        self.reserved.max(self.sent + distance) + 1
+    }
+
+    /// Chooses a standby, or its replacement. The caller then sends it `records`, which contain all that it must know. Returns
+    /// the number of the first. The connection must be alone or settled.
     pub fn begin(&mut self, standby: NodeRun, records: u64) -> u64 {
-        debug_assert!(self.is_alone(), "a copy begins while another standby may take over");
+        let first = self.next_copy();
+        let last = first + records - 1;
+        if self.is_settled() {
+            debug_assert_ne!(self.standby(), Some(standby), "a standby replaces itself");
+            let offset = last - self.sent;
+            let copy = Replacement { standby, first, offset, confirmed: last, step: Step::Copying };
+            self.replacement = Some(Box::new(copy));
+            self.reserved = last + RANGE;
+            return first;
+        }
+        debug_assert!(self.is_alone(), "a copy begins while the directory changes");
         debug_assert!(self.held.is_empty(), "effects wait for a former standby");
-        let first = self.sent + 1;
-        self.sent += records;
+        self.sent = last;
         self.state = State::Copying { standby, first, last: None };
         first
     }
@@ -181,18 +228,10 @@ impl<T> Protection<T> {
         Some(self.sent)
     }
 
-    /// Returns the number of a last record for the former standby. `None` unless the connection is alone.
-    pub fn closing_record(&mut self) -> Option<u64> {
-        self.is_alone().then(|| {
-            self.sent += 1;
-            self.sent
-        })
-    }
-
     /// The owner gives the connection away. Returns the number of the record that asks the standby to take over. `None` if the
     /// standby cannot.
     pub fn hand_over(&mut self) -> Option<u64> {
-        let State::Protected { standby } = self.state else { return None };
+        let standby = self.standby().filter(|_| self.is_settled())?;
         self.sent += 1;
         self.state = State::HandingOver { standby, asked: self.sent };
         Some(self.sent)
@@ -200,7 +239,7 @@ impl<T> Protection<T> {
 
     /// Returns the effect if it may happen now. Otherwise, it happens after all records so far are confirmed.
     pub fn hold(&mut self, effect: T) -> Option<T> {
-        let is_known = self.standby().is_some() && self.confirmed == self.sent;
+        let is_known = self.standby().is_some() && self.confirmed() == self.sent;
         if self.held.is_empty() && (is_known || self.is_alone()) {
             return Some(effect);
         }
@@ -215,8 +254,11 @@ impl<T> Protection<T> {
     }
 
     /// The standby gets everything that is published from now on, except what the owner has received already. `first` is the
-    /// copy's first record.
+    /// copy's first record. A replacement is named once it confirms a further record.
     pub fn on_synchronized(&mut self, first: u64) -> Next<T> {
+        if let Some(own) = self.replacement.as_mut().filter(|own| own.first == first) {
+            own.step = Step::Confirming(self.sent + own.offset + 1);
+        }
         let State::Copying { standby, first: current, last } = &mut self.state else {
             return Next::nothing();
         };
@@ -230,6 +272,9 @@ impl<T> Protection<T> {
 
     /// The copy that begins with this record will not be synchronized.
     pub fn on_unsynchronized(&mut self, first: u64) -> Next<T> {
+        if let Some(own) = self.replacement.as_ref().filter(|own| own.first == first) {
+            return self.on_failed(own.standby, None);
+        }
         match self.state {
             State::Copying { standby, first: own, .. } if own == first => {
                 self.on_failed(standby, None)
@@ -240,13 +285,17 @@ impl<T> Protection<T> {
 
     /// The standby has all records up to this one.
     pub fn on_confirmed(&mut self, by: NodeRun, record: u64) -> Next<T> {
+        if let Some(own) = self.replacement.as_mut().filter(|own| own.standby == by) {
+            let change = Change::Replace { standby: by, first: own.first };
+            let change = own.on_confirmed(record).then_some(change);
+            return Next { effects: self.release_known(), change };
+        }
         if self.standby() != Some(by) {
             return Next::nothing();
         }
         debug_assert!(record <= self.sent, "a record is confirmed before it is sent");
         self.confirmed = self.confirmed.max(record);
-        let known = self.held.partition_point(|(needed, _)| *needed <= self.confirmed);
-        let effects = self.held.drain(..known).map(|(_, effect)| effect).collect();
+        let effects = self.release_known();
         let mut change = None;
         if let State::Copying { standby, last: Some(last), .. } = self.state
             && last <= self.confirmed
@@ -264,8 +313,32 @@ impl<T> Protection<T> {
         }
     }
 
-    /// The standby does not answer, or rejects records since `refused`: perhaps it has taken over.
+    /// The directory names the replacement that begins with this record, and this node is still the owner.
+    pub fn on_replaced(&mut self, first: u64) -> Next<T> {
+        let Some(own) = self.replacement.take_if(|own| own.first == first) else {
+            return Next::nothing();
+        };
+        debug_assert_eq!(own.step, Step::Naming, "an incomplete copy is named");
+        self.state = State::Protected { standby: own.standby };
+        self.sent += own.offset;
+        self.confirmed = own.confirmed;
+        self.held.iter_mut().for_each(|(needed, _)| *needed += own.offset);
+        Next { effects: self.release_known(), change: None }
+    }
+
+    /// A node does not answer, or rejects records since `refused`: perhaps it has taken over.
     pub fn on_failed(&mut self, failed: NodeRun, refused: Option<u64>) -> Next<T> {
+        let is_affected = self.may_depend_on(failed);
+        if let Some(own) = self.replacement.take_if(|_| is_affected) {
+            if own.step == Step::Naming {
+                // The other node may take over, with all records.
+                self.state = State::Removing { refused: None };
+                return Next { effects: Vec::new(), change: Some(Change::Remove) };
+            }
+            if own.standby == failed {
+                return Next { effects: self.release_known(), change: None };
+            }
+        }
         match self.state {
             State::Copying { standby, .. } if standby == failed => {
                 self.state = State::Alone;
@@ -308,6 +381,7 @@ impl<T> Protection<T> {
             _ => None,
         };
         self.state = State::Moved;
+        self.replacement = None;
         let may_be_known = |record| refused.is_none_or(|refused| record < refused);
         let held = std::mem::take(&mut self.held).into_iter();
         held.map(|(record, effect)| Cancelled { effect, may_be_known: may_be_known(record) })
@@ -317,6 +391,12 @@ impl<T> Protection<T> {
     /// The connection has ended. Returns the effects that were held back.
     pub fn release(&mut self) -> Vec<T> {
         std::mem::take(&mut self.held).into_iter().map(|(_, effect)| effect).collect()
+    }
+
+    fn release_known(&mut self) -> Vec<T> {
+        let confirmed = self.confirmed();
+        let known = self.held.partition_point(|(needed, _)| *needed <= confirmed);
+        self.held.drain(..known).map(|(_, effect)| effect).collect()
     }
 }
 
@@ -409,6 +489,33 @@ mod tests {
             let cancelled = Cancelled { effect: 1, may_be_known: false };
             assert_eq!(protection.on_moved(), [cancelled], "{outcome:?}");
         }
+    }
+
+    #[test]
+    fn effects_wait_for_both_copies_until_one_commit_has_replaced_the_standby() {
+        let mut protection = protected();
+        let first = protection.begin(OTHER, 2);
+        protection.on_synchronized(first);
+        assert_eq!(protection.on_confirmed(OTHER, first + 1), next(&[], None));
+        assert_eq!((protection.next_record(), protection.hold(1)), (Some(2), None));
+        assert_eq!(protection.on_confirmed(STANDBY, 2), next(&[], None));
+        let replace = Some(Change::Replace { standby: OTHER, first });
+        assert_eq!(protection.on_confirmed(OTHER, first + 2), next(&[1], replace));
+        assert_eq!((protection.next_record(), protection.hold(2)), (Some(3), None));
+        assert_eq!(protection.on_confirmed(OTHER, first + 3), next(&[], None));
+        assert_eq!(protection.hand_over(), None);
+        assert_eq!(protection.on_replaced(first), next(&[2], None));
+        assert_eq!(protection.receivers().collect::<Vec<_>>(), [(OTHER, first + 3)]);
+    }
+
+    #[test]
+    fn a_replacement_that_fails_early_leaves_the_standby() {
+        let mut protection = protected();
+        protection.begin(OTHER, 1);
+        assert_eq!((protection.next_record(), protection.hold(1)), (Some(2), None));
+        protection.on_confirmed(STANDBY, 2);
+        assert_eq!(protection.on_failed(OTHER, None), next(&[1], None));
+        assert!(protection.is_settled());
     }
 
     #[test]

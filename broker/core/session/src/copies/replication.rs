@@ -13,12 +13,16 @@ use posthorn_cluster::liveness::BootTime;
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::publication::PublicationId;
 
 use crate::copies::permit::{Permit, Permits};
 use crate::copies::protection::{Cancelled, Next, Protection};
 use crate::copies::untold::Untold;
 use crate::effects::{Effects, ToStandby};
 use crate::record::Record;
+
+/// With more publishes whose filter has not matched, the standby is told of them early.
+const UNMATCHED_MAX: usize = 64;
 
 /// The profile of a connection, as far as its replication needs it.
 pub(crate) trait Replicated {
@@ -29,6 +33,16 @@ pub(crate) trait Replicated {
 
     /// Encodes it. From then on, it counts as unchanged.
     fn copy(&mut self) -> Bytes;
+
+    /// Encodes it for another node than the standby, which may still lack a change.
+    fn further_copy(&mut self) -> Bytes {
+        let was_changed = self.is_changed();
+        let state = self.copy();
+        if was_changed {
+            self.set_changed();
+        }
+        state
+    }
 }
 
 /// An effect that must not happen before the standby knows of it.
@@ -56,6 +70,8 @@ pub enum StandbyEvent {
     Failed(NodeRun),
     /// The directory names it.
     Named(NodeRun),
+    /// The directory names its replacement, which begins with this record. This node is still the owner.
+    Replaced(u64),
     /// The directory names none, and this node is still the owner.
     Removed,
     /// Another node owns the connection.
@@ -79,6 +95,10 @@ pub(crate) struct Replication<R> {
     asked: Vec<(u64, R)>,
     /// The last record with the profile, until it is answered.
     profile: Option<u64>,
+    /// Its numbers for the standby and for a replacement, until one of them answers.
+    twin_profiles: Option<[u64; 2]>,
+    /// The last publish of each run and topic whose filter the profile has not matched.
+    unmatched: Vec<PublicationId>,
     /// How often the profile was sent.
     pub(crate) profiles: u64,
     /// Callers that wait for a change, and the record that has it once that is sent.
@@ -108,6 +128,8 @@ impl<R> Default for Replication<R> {
             untold: Untold::default(),
             asked: Vec::new(),
             profile: None,
+            twin_profiles: None,
+            unmatched: Vec::new(),
             profiles: 0,
             changes: Vec::new(),
             settling: Vec::new(),
@@ -127,15 +149,19 @@ impl<R> Replication<R> {
         caller: R,
         out: &mut Effects<R>,
     ) {
+        if self.protection.is_alone() {
+            self.profile = None;
+        }
+        // A replacement is not bound by earlier promises.
+        self.permits.revoke(out);
         let first = self.protection.begin(standby, records.len() as u64);
         self.asked.push((first, caller));
-        self.profile = None;
         self.profiles += 1;
         let numbered = (first..).zip(records);
         out.records.extend(numbered.map(|(number, record)| ToStandby { standby, number, record }));
     }
 
-    /// Tells the standby, if there is one. Returns the number of the record.
+    /// Tells the standby and its replacement, if there are any. Returns the record's number for the standby.
     pub(crate) fn send(
         &mut self,
         record: impl FnOnce() -> Record,
@@ -143,7 +169,11 @@ impl<R> Replication<R> {
     ) -> Option<u64> {
         let standby = self.protection.standby()?;
         let number = self.protection.next_record()?;
-        out.records.push(ToStandby { standby, number, record: record() });
+        let record = record();
+        if let Some((standby, number)) = self.protection.receivers().nth(1) {
+            out.records.push(ToStandby { standby, number, record: record.clone() });
+        }
+        out.records.push(ToStandby { standby, number, record });
         Some(number)
     }
 
@@ -153,9 +183,34 @@ impl<R> Replication<R> {
         }
     }
 
+    /// A publish can reach the standby after the next profile, and match that one. So the standby
+    /// learns the owner's decision first. While both have the same profile, they decide alike.
+    pub(crate) fn on_unmatched(
+        &mut self,
+        id: PublicationId,
+        profile: &impl Replicated,
+        out: &mut Effects<R>,
+    ) {
+        self.unmatched.retain(|own| (own.publisher, own.topic) != (id.publisher, id.topic));
+        self.unmatched.push(id);
+        if profile.is_changed() || self.unmatched.len() > UNMATCHED_MAX {
+            self.tell_unmatched(out);
+        }
+    }
+
+    fn tell_unmatched(&mut self, out: &mut Effects<R>) {
+        for id in mem::take(&mut self.unmatched) {
+            self.send(|| Record::PassedOver(id), out);
+        }
+    }
+
     pub(crate) fn send_profile(&mut self, profile: &mut impl Replicated, out: &mut Effects<R>) {
+        self.tell_unmatched(out);
         self.profiles += 1;
         self.profile = self.send(|| Record::State(profile.copy()), out);
+        if let Some((own, (_, twin))) = self.profile.zip(self.protection.receivers().nth(1)) {
+            self.twin_profiles = Some([own, twin]);
+        }
         for (record, _) in &mut self.changes {
             *record = record.or(self.profile);
         }
@@ -217,7 +272,7 @@ impl<R> Replication<R> {
         caller: R,
         out: &mut Effects<R>,
     ) {
-        let Some(standby) = self.protection.standby().filter(|_| self.protection.is_protected())
+        let Some(standby) = self.protection.standby().filter(|_| self.protection.is_settled())
         else {
             return out.answer(caller, Err(DeliverError::Unknown));
         };
@@ -251,7 +306,9 @@ impl<R> Replication<R> {
     ) -> Vec<Held<R>> {
         let mut released = Vec::new();
         if matches!(self.ending, Ending::Open) {
-            let record = self.send(|| Record::End, out);
+            // The standby's answer proves nothing if another node may be named.
+            let record =
+                self.send(|| Record::End, out).filter(|_| !self.protection.may_be_replaced());
             self.ending = Ending::Unconfirmed { record, callers: Vec::new() };
             if let Some(standby) = self.protection.standby() {
                 released = self.on(StandbyEvent::Failed(standby), profile, out);
@@ -273,6 +330,7 @@ impl<R> Replication<R> {
         profile: &mut impl Replicated,
         out: &mut Effects<R>,
     ) -> Vec<Held<R>> {
+        let receivers = self.protection.receivers();
         let Next { effects, change } = match event {
             StandbyEvent::Answered { standby, last, result } => {
                 self.on_answered(last, result.is_ok(), profile, out);
@@ -282,13 +340,23 @@ impl<R> Replication<R> {
                 }
             }
             StandbyEvent::Flushed { first, is_flushed: true } => {
-                self.protection.on_synchronized(first)
+                let next = self.protection.on_synchronized(first);
+                if self.protection.is_protected() {
+                    // The standby would drop a copy that is idle and no longer named.
+                    self.send(|| Record::Acknowledged(0), out);
+                }
+                next
             }
             StandbyEvent::Flushed { first, .. } => self.protection.on_unsynchronized(first),
             StandbyEvent::Failed(standby) => self.protection.on_failed(standby, None),
             StandbyEvent::Named(standby) => {
                 self.protection.on_named(standby);
                 Next::nothing()
+            }
+            StandbyEvent::Replaced(first) => {
+                // The request for a permit has a number of the former standby.
+                self.permits.revoke(out);
+                self.protection.on_replaced(first)
             }
             StandbyEvent::Removed => self.protection.on_removed(),
             // The directory has no owner because the connection has ended.
@@ -305,6 +373,13 @@ impl<R> Replication<R> {
                 Next::nothing()
             }
         };
+        if self.protection.is_settled() {
+            // Publishes would count a needless copy as a member.
+            for (standby, last) in receivers.filter(|own| Some(own.0) != self.protection.standby())
+            {
+                out.records.push(ToStandby { standby, number: last + 1, record: Record::End });
+            }
+        }
         out.change = change.or(out.change);
         self.review(profile, out);
         effects
@@ -320,8 +395,13 @@ impl<R> Replication<R> {
         let asked = self.asked.extract_if(.., |(asked, _)| *asked == record);
         let outcome = if is_done { Ok(()) } else { Err(DeliverError::Unknown) };
         out.answer_all(asked.map(|(_, caller)| caller), outcome);
+        if let Some(twins) = self.twin_profiles.take_if(|twins| twins.contains(&record)) {
+            let other = if twins[0] == record { twins[1] } else { twins[0] };
+            self.await_profile(twins[0], Some(if is_done { other } else { record }));
+        }
         if self.profile.take_if(|sent| *sent == record).is_some() && !is_done {
             profile.set_changed();
+            self.await_profile(record, None);
         }
         if is_done {
             let changes = self.changes.extract_if(.., |(sent, _)| *sent == Some(record));
@@ -331,6 +411,12 @@ impl<R> Replication<R> {
                 self.confirm_end(out);
             }
         }
+    }
+
+    /// The callers that wait for one record with the profile wait for another, or for the next.
+    fn await_profile(&mut self, former: u64, record: Option<u64>) {
+        let awaited = self.changes.iter_mut().map(|(sent, _)| sent).chain([&mut self.profile]);
+        awaited.filter(|sent| **sent == Some(former)).for_each(|sent| *sent = record);
     }
 
     /// Answers the callers whose outcome has become certain.
@@ -358,7 +444,7 @@ impl<R> Replication<R> {
         {
             self.send_profile(profile, out);
         }
-        if self.protection.is_protected() {
+        if self.protection.is_settled() {
             out.answer_all(mem::take(&mut self.settling), Ok(()));
         } else if is_alone || has_moved {
             out.answer_all(mem::take(&mut self.settling), Err(DeliverError::Unknown));

@@ -75,7 +75,6 @@ impl Standby {
     /// Refuses all further records.
     pub(crate) fn begin_takeover(&mut self, now: Instant) {
         self.is_taking_over = true;
-        self.messages.drop_rejected(self.copied_at);
         self.messages.on_last_record(now);
     }
 

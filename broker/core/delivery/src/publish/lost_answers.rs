@@ -1,0 +1,76 @@
+//! Decides whether a client's publish succeeds, although a run has not answered it.
+//!
+//! That run has probably restarted. Once it has ended, its members have ended too, or get the message
+//! from their standbys. But after a [flush](crate::standby::flush), these may lack the message.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use posthorn_types::ids::NodeRun;
+use posthorn_types::sync::Mutex;
+
+use crate::host::{Host, Then};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(crate) struct LostAnswers<H: Host> {
+    host: Arc<H>,
+    /// When the last two runs of each node last asked for a flush.
+    flushed: Mutex<BTreeMap<NodeRun, Instant>>,
+}
+
+impl<H: Host> LostAnswers<H> {
+    pub(super) fn new(host: &Arc<H>) -> Arc<Self> {
+        Arc::new(LostAnswers { host: host.clone(), flushed: Mutex::default() })
+    }
+
+    pub(crate) fn on_flush(&self, by: NodeRun) {
+        let now = self.host.now();
+        let mut flushed = self.flushed.lock();
+        flushed
+            .retain(|run, _| run.node != by.node || by.incarnation.abs_diff(run.incarnation) < 2);
+        flushed.insert(by, now);
+    }
+
+    /// True if the run ends in this time, without a flush.
+    pub(super) fn await_end(
+        self: Arc<Self>,
+        run: NodeRun,
+        time: Range<Instant>,
+        then: impl Then<bool>,
+    ) {
+        let has_ended = self.host.directory(|all| !all.is_current(run));
+        let has_flushed = self.flushed.lock().get(&run).is_some_and(|at| time.start <= *at);
+        if has_ended || has_flushed || self.host.now() >= time.end {
+            return then(has_ended && !has_flushed);
+        }
+        self.host.clone().after(CHECK_INTERVAL, move || self.await_end(run, time, then));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_cluster::directory::Command;
+
+    use super::*;
+    use crate::request::PeerRequest;
+    use crate::tests::*;
+
+    #[test]
+    fn the_end_of_a_run_settles_a_publish_only_if_it_has_not_flushed_since() {
+        for flushes in [false, true] {
+            let node = node(&[HERE, OTHER]);
+            let results = Results::new();
+            let time = node.host.now()..node.host.deadline();
+            node.publisher.lost_answers.clone().await_end(OTHER, time, results.push());
+            if flushes {
+                node.on_request(HERE, PeerRequest::Flush(OTHER), drop);
+            }
+            node.host.commit(&Command::Evict { run: OTHER });
+            node.host.pass_ms(200);
+            assert_eq!(results.take(), [!flushes]);
+        }
+    }
+}

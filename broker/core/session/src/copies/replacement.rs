@@ -1,0 +1,44 @@
+//! A further copy, whose node is to replace the standby.
+//!
+//! Both nodes get each record, and effects wait for both. So whichever of them the directory names
+//! can take over. The new copy begins with records of its own, so it has its own range of numbers.
+
+use posthorn_types::ids::NodeRun;
+
+/// The distance between the numbers of two copies. A connection sends far fewer records while an
+/// answer is on its way, so the number of an answer shows which copy it is from.
+pub(super) const RANGE: u64 = 1 << 24;
+
+#[derive(Debug)]
+pub(super) struct Replacement {
+    pub(super) standby: NodeRun,
+    /// The number of the copy's first record.
+    pub(super) first: u64,
+    /// A record's number for this copy, minus its number for the present standby.
+    pub(super) offset: u64,
+    /// The last record that the copy has confirmed. Its own records count from the beginning,
+    /// because they hold nothing back.
+    pub(super) confirmed: u64,
+    pub(super) step: Step,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Copying,
+    /// The copy is synchronized. It is complete once it has confirmed this record.
+    Confirming(u64),
+    /// The directory may name either node.
+    Naming,
+}
+
+impl Replacement {
+    /// True if the directory should name the copy now.
+    pub(super) fn on_confirmed(&mut self, record: u64) -> bool {
+        self.confirmed = self.confirmed.max(record);
+        let is_complete = matches!(self.step, Step::Confirming(last) if last <= record);
+        if is_complete {
+            self.step = Step::Naming;
+        }
+        is_complete
+    }
+}
