@@ -194,7 +194,9 @@ impl Hub {
             }
             // Only an error of the transport has a source.
             if self.plan.has_crashes && response.is_err_and(|status| status.source().is_some()) {
-                self.members.iter().for_each(|member| member.lock().inbox.on_abandoned(&text));
+                self.members
+                    .iter()
+                    .for_each(|member| member.lock().inbox.on_abandoned(&text, Instant::now()));
             }
         }
     }

@@ -3,7 +3,10 @@
 //! A message is a text `SERIES-NUMBER`. The messages of one series are sent one after the other, with growing numbers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// Covers the eviction of a crashed node, and the flush after which standbys drop its publishes.
+const LATE_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Default, Clone)]
 pub struct Inbox {
@@ -11,8 +14,8 @@ pub struct Inbox {
     last: BTreeMap<String, u64>,
     /// Messages that have not arrived yet, and when they were accepted.
     missing: BTreeMap<String, Instant>,
-    /// Messages that have not arrived, and whose calls ended without a response. Each may still arrive once, at any time.
-    abandoned: BTreeSet<String>,
+    /// Messages that have not arrived, and when their calls ended without a response. Each may arrive late once.
+    abandoned: BTreeMap<String, Instant>,
     /// Messages that have arrived, although their senders have got no success, or not yet.
     pub unconfirmed: BTreeSet<String>,
     /// Messages that have arrived twice or too late, or that belong to no series.
@@ -27,14 +30,14 @@ impl Inbox {
     }
 
     /// The called node has failed before it responded.
-    pub fn on_abandoned(&mut self, text: &str) {
+    pub fn on_abandoned(&mut self, text: &str, at: Instant) {
         if !self.unconfirmed.contains(text) {
-            self.abandoned.insert(text.to_owned());
+            self.abandoned.insert(text.to_owned(), at);
         }
     }
 
     pub fn on_received(&mut self, text: &str) {
-        let may_be_late = self.abandoned.remove(text);
+        let may_be_late = self.abandoned.remove(text).is_some_and(|at| at.elapsed() < LATE_MAX);
         if self.advance(text).is_none() && !may_be_late {
             self.disordered.push(text.to_owned());
         }
@@ -70,8 +73,6 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
@@ -91,11 +92,12 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_message_may_be_late_but_not_repeated() {
+    fn an_abandoned_message_may_be_a_little_late_but_not_repeated() {
         let mut inbox = Inbox::default();
         inbox.on_received("a-0");
-        inbox.on_abandoned("a-0");
-        inbox.on_abandoned("a-1");
+        inbox.on_abandoned("a-0", Instant::now());
+        inbox.on_abandoned("a-1", Instant::now());
+        inbox.on_abandoned("a-2", Instant::now() - LATE_MAX);
         for text in ["a-3", "a-1", "a-2", "a-1", "a-0"] {
             inbox.on_received(text);
         }

@@ -1,6 +1,7 @@
 //! The promises for the life of a connection, and for its events at the backend.
 
 use super::Findings;
+use super::errors::was_away;
 use super::facts::{CallFacts, Connection, Facts};
 use super::histories::{is_cut_short, may_lose_history};
 use super::reach::Reach;
@@ -241,38 +242,14 @@ fn may_fail(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool
             || causes.has(Effect::Restart(node), alive, at);
     }
     let nodes = plan.nodes_of(connection.cell);
-    let mut failures = nodes.iter().filter_map(|node| causes.failure_of(*node, alive, at));
-    failures.any(|failure| {
-        // With `edge.balance`, the copy moves when the client resumes at another node.
-        let moves = |(at, seen): &(Time, &Seen)| match seen {
-            Seen::Dropped | Seen::Resumed(_) => (*at..at + 2 * SECOND).contains(&failure.began),
-            // The handshake was still waiting for the move.
-            Seen::Refused(attempt) => {
-                (at.saturating_sub(attempt.took)..*at).contains(&failure.began)
-            }
-            _ => false,
-        };
+    nodes.iter().any(|node| {
+        let Some(failure) = causes.failure_of(*node, alive, at) else { return false };
         !plan.has(Feature::Copies)
             || connection.protected > failure.began
             || causes.may_lose_copies(connection.cell, alive, at)
-            || plan.has(Feature::Balance) && connection.seen.iter().any(moves)
-            || may_follow_client(connection, &nodes, failure.began)
+            // An owner of release 0.7.0 gives its standby up for a client that resumes elsewhere.
+            || facts.is_old(*node, failure.began) && was_away(connection, connection.opened, failure.began)
     })
-}
-
-/// Whether the copy may be on its way to a third node, because the client has stayed there for five seconds.
-fn may_follow_client(connection: &Connection<'_>, nodes: &[usize], at: Time) -> bool {
-    let mut earlier = connection.seen.iter().rev().filter(|(own, _)| own + 4 * SECOND < at);
-    let Some((since, Seen::Resumed(node))) =
-        earlier.find(|(_, seen)| matches!(seen, Seen::Resumed(_)))
-    else {
-        return false;
-    };
-    let has_socket = |id: &u32| nodes.get(*id as usize) == Some(node);
-    !connection
-        .places
-        .iter()
-        .any(|(own, ids)| (*since..at).contains(own) && ids.iter().any(has_socket))
 }
 
 /// Whether a small queue may have been full. `$disconnect` must name that reason, once it comes.

@@ -182,9 +182,11 @@ fn may_be_unavailable(
         || involved.any(|one| may_be_moving(facts, one, from, until))
 }
 
-/// With `edge.balance`, a connection moves when its client resumes.
+/// With `edge.balance`, nodes of release 0.7.0 move a connection during its client's handshake.
 fn may_be_moving(facts: &Facts<'_>, connection: &Connection<'_>, from: Time, until: Time) -> bool {
-    facts.plan.has(Feature::Balance) && was_away(connection, from.saturating_sub(SECOND), until)
+    facts.plan.has(Feature::Balance)
+        && facts.has_old_nodes(from)
+        && was_away(connection, from.saturating_sub(SECOND), until)
 }
 
 /// Whether a reliable client lacked a working socket at some moment of this time.

@@ -185,8 +185,17 @@ impl<'a> Facts<'a> {
 
     /// Whether a connection was opened at a node of the last release.
     pub(super) fn is_at_old_node(&self, connection: &Connection<'_>) -> bool {
-        let old = self.old_nodes.range(..connection.opened).next_back();
-        old.is_some_and(|(_, nodes)| nodes.contains(&connection.login.node))
+        self.is_old(connection.login.node, connection.opened)
+    }
+
+    /// Whether some node runs the last release at this time.
+    pub(super) fn has_old_nodes(&self, at: Time) -> bool {
+        self.old_nodes.range(..at).next_back().is_some_and(|(_, nodes)| !nodes.is_empty())
+    }
+
+    /// Whether a node runs the last release at this time.
+    pub(super) fn is_old(&self, node: usize, at: Time) -> bool {
+        self.old_nodes.range(..at).next_back().is_some_and(|(_, nodes)| nodes.contains(&node))
     }
 
     /// Whether a connection must have everything that it will ever get.
