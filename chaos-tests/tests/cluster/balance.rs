@@ -71,6 +71,47 @@ async fn a_new_node_gets_old_clients_until_the_load_is_even() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn swaps_even_out_reliable_clients() {
+    let backend = Backend::start(|_| (200, String::new())).await;
+    let edge = ", balance: { calm_s: 2, age_min_s: 0, closes_percent_per_minute: 600 }";
+    let mut cluster = start_with(&backend, edge, "connection_copies: 2").await;
+    cluster.stop(2).await;
+    let mut members = Vec::new();
+    for _ in 0..15 {
+        let nodes = [0, 1].repeat(15).into_iter();
+        members.extend(join_all(nodes.map(|node| HubClient::connect(&cluster, node))).await);
+    }
+    cluster.bring_up([2]).await;
+    let attempts = AtomicUsize::new(0);
+    let stay = async |mut member: HubClient| loop {
+        assert_eq!(member.client.closed().await.0, 1012);
+        member.client = loop {
+            let node = attempts.fetch_add(1, Ordering::Relaxed) % 3;
+            if let Ok(client) = member.try_attempt(&cluster, node).await {
+                break client;
+            }
+        };
+    };
+    let all = async |series| {
+        let values = join_all([0, 1, 2].map(|node| cluster.metric(node, series))).await;
+        values.into_iter().map(Option::unwrap_or_default).collect::<Vec<_>>()
+    };
+    let is_even = eventually("even load", || async {
+        let is_calm =
+            all(CROWDED).await == [0.0; 3] && all("posthorn_clients_relayed").await == [0.0; 3];
+        let counts = all(CONNECTIONS).await;
+        // A node is crowded from 50 above the mean.
+        let is_even = counts.iter().sum::<f64>() == 450.0 && counts.iter().all(|own| *own < 200.0);
+        (is_calm && is_even).then_some(counts)
+    });
+    tokio::select! {
+        counts = is_even => println!("{counts:?} after {attempts:?} reconnects"),
+        _ = join_all(members.into_iter().map(stay)) => unreachable!(),
+    }
+    await_copies(&cluster, 450).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_connection_of_a_reliable_client_follows_its_socket() {
     for copies in [1, 2] {
         let backend = Backend::start(|_| (200, String::new())).await;
@@ -162,7 +203,8 @@ async fn a_crowded_node_lets_a_reliable_client_return_only_when_its_time_runs_sh
     })
     .await;
     member.expect(1..5).await;
-    cluster.await_metric(0, RECOVERED, 1.0).await;
+    cluster.await_metric(1, RECOVERED, 1.0).await;
+    cluster.await_metric(1, CONNECTIONS, 0.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -73,8 +73,9 @@ async fn the_next_owner_continues_where_the_last_call_left_off() {
     let mut watched = watched.unwrap().into_inner();
     watched.message().await.unwrap();
     let revoke = format!("permissions/sendToGroup/connections/{}?targetName=room", ann.id);
-    assert_eq!(call(&hubs, "DELETE", &revoke).await, 204);
     assert_eq!(ann.ask(event("echo", "1")).await, "ok");
+    // After this call, the standby also knows that it need not repeat the acknowledgement.
+    assert_eq!(call(&hubs, "DELETE", &revoke).await, 204);
     // This client does not answer the Close frame, so its connection has not ended yet.
     assert_eq!(call(&hubs, "POST", "users/ben/:closeConnections").await, 204);
     hubs.cluster.take(2).kill().await;
