@@ -5,6 +5,7 @@ use posthorn_types::message::command::{Change, Command};
 use posthorn_types::message::history::HistoryError;
 use posthorn_types::message::outcome::{CellFault, DeliverError, Reached, Unavailable};
 
+pub(crate) const NOT_KEPT: Missing = Missing::Failed(DeliverError::History(HistoryError::NotKept));
 pub(crate) const ENDED: DeliverError = DeliverError::History(HistoryError::Ended);
 
 /// The cells without which a call fails.
@@ -23,7 +24,7 @@ pub type Part = Result<Reached, Missing>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Missing {
-    /// The cell was absent, so the call was not sent.
+    /// The call had no effect, because the cell was absent or lacks the history of the message.
     Skipped,
     /// The cell has become absent since the call was sent.
     GivenUp,

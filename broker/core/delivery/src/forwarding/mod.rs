@@ -15,13 +15,12 @@ use std::time::{Duration, Instant};
 
 use posthorn_types::ids::CellId;
 use posthorn_types::message::command::{AudienceRequest, Command};
-use posthorn_types::message::history::HistoryError;
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::post::{Post, Stamping};
 use posthorn_types::trace::TraceContext;
 
 use crate::cells::links::{CellCall, CellEvent, CellRequest};
-use crate::cells::total::{ENDED, Missing, Need, Part};
+use crate::cells::total::{ENDED, Missing, NOT_KEPT, Need, Part};
 use crate::cells::{Cells, Protocol};
 use crate::forwarding::release_0_6::GapReports;
 use crate::forwarding::stored::StoredPublishes;
@@ -99,8 +98,7 @@ impl<H: Host> Forwarding<H> {
         let need = call.need;
         self.send(call, None, move |Results { own, mut parts }| {
             // While their definitions differ, a cell may have no history to delete.
-            let no_history = Err(Missing::Failed(DeliverError::History(HistoryError::NotKept)));
-            parts.retain(|(_, part)| *part != no_history);
+            parts.retain(|(_, part)| *part != Err(NOT_KEPT));
             then(need.total(own, parts));
         })
     }

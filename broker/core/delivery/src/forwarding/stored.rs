@@ -15,7 +15,7 @@ use posthorn_types::sync::Mutex;
 use prost::Message as _;
 
 use crate::cells::links::{CellCall, CellRequest};
-use crate::cells::total::{Missing, Part};
+use crate::cells::total::{Missing, NOT_KEPT, Need, Part};
 use crate::history::HistoryClient;
 use crate::host::{BoxThen, Host, Then};
 use crate::peers::rpc::{EntryId, Shipment};
@@ -51,24 +51,31 @@ impl<H: Host> StoredPublishes<H> {
         let id = Shipment::decode(&*stamp).unwrap_or_default().newest.id;
         let call = with_stamp(call, stamp);
         let this = self.clone();
-        self.history.cells.call(cell, &call.clone(), move |part: Part| {
-            if part.as_ref().is_ok_and(Reached::is_early) {
-                return this.send_after_catch_up(cell, call, then);
-            }
-            // A cell that lacks the stage has stored nothing. It catches up once it has the stage.
-            if part.as_ref().is_ok_and(|reached| reached.position.is_some()) {
+        self.history.cells.call(cell, &call.clone(), move |part: Part| match part {
+            Ok(reached) if reached.is_early() => this.send_after_catch_up(cell, call, then),
+            Ok(reached) if reached.position.is_some() => {
                 this.confirm(cell, call.topic, id);
+                then(Ok(reached));
             }
-            then(part);
+            // The cell lacks the rule or the stage. It catches up once it has them.
+            Ok(reached) if reached.accepted == 0 && call.need != Need::All => {
+                then(Err(Missing::Skipped));
+            }
+            part => then(part),
         });
     }
 
     /// By then the other cell has the message, so the call only fetches its position and its counts.
     fn send_after_catch_up(&self, cell: CellId, call: CellCall, then: impl Then<Part>) {
         let cells = self.history.cells.clone();
+        let rules = self.history.rules.clone();
         self.history.catch_up.push(cell, call.topic.clone(), call.deadline, move |copied| {
-            if let Err(missing) = copied {
-                return then(Err(missing));
+            match copied {
+                Ok(()) => (),
+                // No catch-up follows if the rule has lapsed here.
+                Err(NOT_KEPT) if !rules.keeps_messages(&call.topic) => (),
+                Err(NOT_KEPT) if call.need != Need::All => return then(Err(Missing::Skipped)),
+                Err(missing) => return then(Err(missing)),
             }
             cells.call(cell, &call, |part: Part| match part {
                 Ok(reached) if reached.is_early() => {

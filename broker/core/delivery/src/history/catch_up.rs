@@ -23,7 +23,7 @@ use posthorn_types::sync::Mutex;
 use prost::Message as _;
 
 use crate::cells::links::{CellCall, CellRequest, StageCall};
-use crate::cells::total::{Missing, Need, Part, is_lasting};
+use crate::cells::total::{Missing, NOT_KEPT, Need, Part, is_lasting};
 use crate::cells::{Cells, Protocol};
 use crate::history::primaries::{FAILURES_MAX, Primaries};
 use crate::host::{BoxThen, Host, Then};
@@ -43,7 +43,6 @@ const STEP_AIM: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const UNKNOWN: Missing = Missing::Failed(DeliverError::Unknown);
-const NOT_KEPT: DeliverError = DeliverError::History(HistoryError::NotKept);
 
 pub struct CatchUp<H: Host> {
     host: Arc<H>,
@@ -140,7 +139,8 @@ impl<H: Host> CatchUp<H> {
         for cell in self.cells.linked() {
             let unreachable = unreachable.split();
             let then = move |copied: Copied| {
-                unreachable.add(|all| all.extend(copied.is_err().then_some(cell)));
+                let has_failed = copied.is_err_and(|missing| missing != NOT_KEPT);
+                unreachable.add(|all| all.extend(has_failed.then_some(cell)));
             };
             let job = Job { cell, topic: topic.clone(), source: Side::There };
             self.wait_for(&job, deadline, Box::new(then));
@@ -233,7 +233,7 @@ impl<H: Host> CatchUp<H> {
         let request = Exchange { holdings: Some(holdings), ..Exchange::default() };
         self.clone().exchange(&job, job.source, request, move |page| match page {
             Ok(page) if page.shipment.is_some() => self.send_page(round, began_at, page),
-            // The cell is retired, or keeps no such history.
+            // The cell is retired, or has release 0.6.
             other => self.end_round(round, other.map(drop)),
         });
     }
@@ -282,15 +282,13 @@ impl<H: Host> CatchUp<H> {
         waiters.iter().filter_map(Once::take).for_each(|then| then(copied));
     }
 
-    /// A side that replicates no such history answers with nothing.
+    /// A cell that cannot replicate answers with nothing.
     fn exchange(&self, job: &Job, side: Side, exchange: Exchange, then: impl Then<Exchanged>) {
         let Job { cell, topic, .. } = job.clone();
         let deadline = self.host.now() + STEP_TIMEOUT;
         let unsupported = DeliverError::of_cell(cell, CellFault::Incompatible);
         let then = move |answer: Exchanged| match answer {
-            Err(Missing::Failed(error)) if error == NOT_KEPT || error == unsupported => {
-                then(Ok(Exchange::default()));
-            }
+            Err(Missing::Failed(error)) if error == unsupported => then(Ok(Exchange::default())),
             answer => then(answer),
         };
         if side == Side::Here {
@@ -318,7 +316,7 @@ impl<H: Host> CatchUp<H> {
         then: impl Then<Result<Exchange, DeliverError>>,
     ) {
         if !self.primaries.rules.keeps_messages(&topic) {
-            return then(Err(NOT_KEPT));
+            return then(Err(DeliverError::History(HistoryError::NotKept)));
         }
         let entries = mem::take(&mut exchange.entries);
         let call = Call { entries, exchange: Some(Box::new(exchange)), ..Call::default() };

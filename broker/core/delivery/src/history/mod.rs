@@ -172,6 +172,20 @@ impl<H: Host> HistoryClient<H> {
         }
     }
 
+    /// Takes a stamped message of another cell. Outside its history, members would get it again
+    /// from the catch-up. So it is left to that, unless the rule is on its way out of all cells.
+    pub(crate) fn append_without_rule(
+        self: &Arc<Self>,
+        request: &AudienceRequest,
+        deadline: Instant,
+        then: impl Then<Total>,
+    ) {
+        match self.rules.just_lapsed(&request.topic).filter(|_| self.cells.spans(&request.topic)) {
+            Some(retention) => self.append(request, retention, deadline, None, Box::new(then)),
+            None => then(Ok(Reached::default())),
+        }
+    }
+
     /// The stamp keeps its order, so it needs no queue. In one, it could wait for an entry that is behind it.
     fn append_forwarded(
         &self,

@@ -48,10 +48,15 @@ impl<H: Host> Primaries<H> {
         pause: Duration,
         then: BoxThen<Result<Reply, DeliverError>>,
     ) {
-        let Some(rule) = self.rules.of(&topic) else {
+        let retention = match self.rules.of(&topic) {
+            Some(rule) => Some(rule.retention),
+            None if call.entries.is_empty() => None,
+            None => self.rules.just_lapsed(&topic),
+        };
+        let Some(retention) = retention else {
             return then(Err(DeliverError::History(HistoryError::NotKept)));
         };
-        let attempt = Call { topic: (&topic).into(), retention: rule.retention, ..call.clone() };
+        let attempt = Call { topic: (&topic).into(), retention, ..call.clone() };
         self.clone().call(&topic.clone(), attempt, move |reply| match reply {
             // A repetition could delete later messages.
             Err(DeliverError::Unknown) if call.deletes => then(reply),

@@ -33,6 +33,7 @@ use posthorn_types::ids::{NodeId, NodeRun};
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::history::HistoryError;
 use posthorn_types::message::outcome::{DeliverError, Reached};
+use posthorn_types::message::post::Stamping;
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::TopicId;
 use posthorn_types::sync::Mutex;
@@ -172,7 +173,9 @@ impl<H: Host> Publisher<H> {
         }
         let then = |total: Total| then(total.map(Reached::with_standbys));
         let needs_history = post.is_last || post.is_awaited;
-        if let Some(wait_max) = post.wait_max.filter(|_| rule.is_none() && !needs_history) {
+        let is_stamped = matches!(post.stamping.as_deref(), Some(Stamping::Given(_)));
+        let is_broadcast = rule.is_none() && !needs_history && !is_stamped;
+        if let Some(wait_max) = post.wait_max.filter(|_| is_broadcast) {
             let tally_for = |id| self.wait_at_most(wait_max, id, then, on_settled);
             return self.broadcast_into(request, deadline, client_of, tally_for);
         }
@@ -185,6 +188,7 @@ impl<H: Host> Publisher<H> {
                 self.history.append(&request, rule.retention, deadline, client_of, Box::new(then));
             }
             None if needs_history => then(Err(DeliverError::History(HistoryError::NotKept))),
+            None if is_stamped => self.history.append_without_rule(&request, deadline, then),
             None => self.broadcast(request, deadline, client_of, then),
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_types::ids::{CellId, NodeId, NodeRun};
-use posthorn_types::message::history::Rule;
+use posthorn_types::message::history::{Retention, Rule};
 use posthorn_types::message::pattern::Pattern;
 use posthorn_types::message::topic::{Audience, Topic};
 
@@ -14,6 +14,8 @@ use crate::peers::rpc::{HistoryRule, Rules};
 /// The rules of a stopped node stay in force this long, or until this node reloads. So a restart of
 /// the only node with a rule leaves no gap in a history.
 const STOPPED_NODE_GRACE: Duration = Duration::from_secs(60);
+/// Other cells learn of a lapse from their next probe. Their stamped messages are accepted this long.
+const LATE_STAMPS_MAX: Duration = Duration::from_secs(5);
 const DROPPED_MAX: usize = 1000;
 
 #[derive(Default)]
@@ -25,11 +27,11 @@ pub(super) struct KnownRules {
     pub(super) announced: Rules,
     of_nodes: BTreeMap<NodeId, NodeRules>,
     /// The patterns of all rules, from any source, and the suspended ones.
-    in_force: BTreeSet<Topic>,
+    in_force: BTreeMap<Topic, Retention>,
     /// The patterns of the stages that this node cannot serve. No publish bypasses their histories.
-    suspended: BTreeSet<Topic>,
+    suspended: BTreeMap<Topic, Retention>,
     /// The patterns that have been out of force at some time, the oldest first.
-    dropped: VecDeque<Selector>,
+    dropped: VecDeque<Dropped>,
     /// The lapses that have not been reported yet.
     pub(super) lapses: Vec<Lapse>,
 }
@@ -40,6 +42,12 @@ pub(crate) struct Lapse {
     dropped: Vec<Selector>,
     /// The API's rules that stayed in force, or took their place.
     kept: Vec<Selector>,
+}
+
+struct Dropped {
+    selector: Selector,
+    retention: Retention,
+    at: Instant,
 }
 
 pub(super) struct NodeRules {
@@ -103,30 +111,42 @@ impl KnownRules {
     }
 
     pub(super) fn suspend(&mut self, is_unserved: impl Fn(&Topic) -> bool) {
-        self.suspended = self.in_force.iter().filter(|own| is_unserved(own)).cloned().collect();
+        self.suspended.clone_from(&self.in_force);
+        self.suspended.retain(|topics, _| is_unserved(topics));
     }
 
     pub(super) fn was_dropped(&self, topic: &Topic) -> bool {
-        self.dropped.iter().any(|dropped| dropped.matches(topic))
+        self.dropped.iter().any(|dropped| dropped.selector.matches(topic))
+    }
+
+    pub(super) fn just_dropped(&self, now: Instant, topic: &Topic) -> Option<Retention> {
+        let mut recent = self.dropped.iter().rev().take_while(|own| now < own.at + LATE_STAMPS_MAX);
+        Some(recent.find(|dropped| dropped.selector.matches(topic))?.retention)
     }
 
     /// Returns the foreign rules, and records the rules that have gone since the last call.
-    pub(super) fn collect_foreign(&mut self) -> Vec<Foreign> {
-        let mut patterns: BTreeSet<_> =
-            self.configured.iter().map(|rule| Topic::from(&rule.topics)).collect();
+    pub(super) fn collect_foreign(&mut self, now: Instant) -> Vec<Foreign> {
+        let mut patterns: BTreeMap<_, _> = self
+            .configured
+            .iter()
+            .map(|rule| (Topic::from(&rule.topics), rule.retention))
+            .collect();
         let sources = self.of_nodes.values().map(|node| &node.rules).chain([&self.announced]);
         let foreign = sources
             .filter(|source| source.all != self.configured)
             .flat_map(|source| &source.all)
-            .filter(|rule| patterns.insert(Topic::from(&rule.topics)))
+            .filter(|rule| patterns.insert(Topic::from(&rule.topics), rule.retention).is_none())
             .filter_map(Foreign::of)
             .collect();
-        patterns.extend(self.suspended.iter().cloned());
-        let gone = self.in_force.difference(&patterns).cloned().filter_map(Selector::of);
-        let gone: Vec<_> = gone.collect();
+        patterns.extend(self.suspended.clone());
+        let gone = self.in_force.keys().filter(|topics| !patterns.contains_key(topics));
+        let gone: Vec<_> = gone.cloned().filter_map(Selector::of).collect();
         let by_api = gone.chunk_by(|one, next| one.topics.api == next.topics.api);
         self.lapses.extend(by_api.map(|dropped| Lapse::of(dropped, &patterns)));
-        self.dropped.extend(gone);
+        for selector in gone {
+            let retention = self.in_force[&selector.topics];
+            self.dropped.push_back(Dropped { selector, retention, at: now });
+        }
         self.dropped.drain(..self.dropped.len().saturating_sub(DROPPED_MAX));
         self.in_force = patterns;
         foreign
@@ -134,9 +154,9 @@ impl KnownRules {
 }
 
 impl Lapse {
-    fn of(dropped: &[Selector], in_force: &BTreeSet<Topic>) -> Lapse {
+    fn of(dropped: &[Selector], in_force: &BTreeMap<Topic, Retention>) -> Lapse {
         let api = dropped[0].topics.api.clone();
-        let kept = in_force.iter().filter(|topics| topics.api == api).cloned();
+        let kept = in_force.keys().filter(|topics| topics.api == api).cloned();
         Lapse { dropped: dropped.to_vec(), kept: kept.filter_map(Selector::of).collect(), api }
     }
 

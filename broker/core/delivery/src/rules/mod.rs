@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use posthorn_cluster::directory::VERSION_5;
 use posthorn_types::ids::{CellId, NodeRun};
-use posthorn_types::message::history::Rule;
+use posthorn_types::message::history::{Retention, Rule};
 use posthorn_types::message::topic::Topic;
 use posthorn_types::sync::{Mutex, RwLock};
 
@@ -105,6 +105,11 @@ impl<H: Host> HistoryRules<H> {
             && self.state.lock().known.was_dropped(topic)
     }
 
+    /// The limits of a rule that has lapsed so recently that other cells may still follow it.
+    pub(crate) fn just_lapsed(&self, topic: &Topic) -> Option<Retention> {
+        self.state.lock().known.just_dropped(self.host.now(), topic)
+    }
+
     /// The listener gets each lapse in a later turn, even if its rules are back by then.
     pub(crate) fn listen(&self, on_lapse: impl Fn(Lapse) + Send + Sync + 'static) {
         self.state.lock().on_lapse = Some(Arc::new(on_lapse));
@@ -135,7 +140,7 @@ impl<H: Host> HistoryRules<H> {
         state.known.configured = all.collect();
         state.known.suspend(is_unserved);
         state.known.renew_announcement();
-        self.replace_foreign(state.known.collect_foreign(), serve);
+        self.replace_foreign(state.known.collect_foreign(self.host.now()), serve);
         self.report_lapses(&mut state);
         drop(state);
         self.review();
@@ -249,7 +254,7 @@ impl<H: Host> HistoryRules<H> {
     }
 
     fn update_foreign(&self, state: &mut State) {
-        let lacking = state.known.collect_foreign();
+        let lacking = state.known.collect_foreign(self.host.now());
         if *self.foreign.read() != lacking {
             self.replace_foreign(lacking, || ());
         }
