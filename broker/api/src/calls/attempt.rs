@@ -14,6 +14,7 @@ use posthorn_engine::cells::{Need, RemoteConnection};
 use posthorn_engine::gateway::Gateway;
 use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::message::command::{Change, Command};
+use posthorn_types::message::history::HistoryError;
 use posthorn_types::message::outcome::{DeliverError, Outcome, Reached};
 use posthorn_types::message::post::Post;
 use posthorn_types::message::topic::{Audience, Topic};
@@ -79,6 +80,9 @@ impl Attempt {
         gateway: &Gateway,
         topic: Topic,
     ) -> Result<Reached, DeliverError> {
+        if !gateway.topics.has_history(&topic) {
+            return Err(DeliverError::History(HistoryError::NotKept));
+        }
         let key = self.key_for_change(gateway, &topic.api, Some(&topic.stage));
         let key = key.map(|key| fence_key::of_deletion(key, &topic));
         let own = gateway.topics.delete_history(topic.clone(), key, self.deadline);

@@ -97,7 +97,7 @@ impl<H: Host> Forwarding<H> {
         }
         let need = call.need;
         self.send(call, None, move |Results { own, mut parts }| {
-            // While their definitions differ, a cell may have no history to delete.
+            // A cell of release 0.7 rejects the deletion of a history whose rule it lacks.
             parts.retain(|(_, part)| *part != Err(NOT_KEPT));
             then(need.total(own, parts));
         })

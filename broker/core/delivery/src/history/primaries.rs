@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use posthorn_cluster::assignments::{Assignment, VERSION, partition_of};
 use posthorn_cluster::directory::VERSION_4;
-use posthorn_types::message::history::HistoryError;
+use posthorn_types::message::history::{HistoryError, Retention};
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::topic::Topic;
 
@@ -50,6 +50,8 @@ impl<H: Host> Primaries<H> {
     ) {
         let retention = match self.rules.of(&topic) {
             Some(rule) => Some(rule.retention),
+            // The stored messages would come back with the rule.
+            None if call.deletes => Some(Retention::default()),
             None if call.entries.is_empty() => None,
             None => self.rules.just_lapsed(&topic),
         };
