@@ -36,6 +36,14 @@ fn a_deletion_is_repeated_only_if_it_has_not_arrived() {
 }
 
 #[test]
+fn a_deletion_reaches_a_history_whose_rule_is_gone() {
+    let node = node(&[OTHER]);
+    node.host.lacks_history.store(true, Ordering::SeqCst);
+    node.history.delete(group(KEPT), None, node.host.deadline(), drop);
+    assert_eq!(node.host.sent(), ["rpc"]);
+}
+
+#[test]
 fn a_node_without_its_lease_gives_no_page_to_a_client() {
     let node = node(&[OTHER]);
     let client = open(&node, 1, KEPT);
