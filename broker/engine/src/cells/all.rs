@@ -1,7 +1,7 @@
 //! Connects the core's calls for stages with `cells: all` to the links, and shows their events to operators.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -136,6 +136,16 @@ impl CellLinks for LinksOfApis {
         self.cells.linked()
     }
 
+    fn retired(&self) -> Vec<CellId> {
+        self.cells
+            .others
+            .load()
+            .keys()
+            .copied()
+            .filter(|cell| self.cells.is_retired(*cell))
+            .collect()
+    }
+
     fn spanning_apis(&self) -> BTreeSet<Arc<str>> {
         let stages = self.cells.stages.load();
         let spanning = stages.all().filter(|stage| stage.topics.spans_cells);
@@ -179,6 +189,13 @@ impl CellLinks for LinksOfApis {
 
     fn withdraw(&self, cell: CellId, api: &Arc<str>) {
         self.cells.withdraw(cell, api);
+    }
+
+    fn on_owed(&self, histories: &BTreeMap<CellId, usize>) {
+        for reporter in self.cells.reporters.iter().filter_map(OnceLock::get) {
+            let count = histories.get(&reporter.cell).copied().unwrap_or(0);
+            reporter.metrics.histories_owed.set(count as f64);
+        }
     }
 
     fn on_event(&self, cell: CellId, api: &Arc<str>, event: CellEvent) {

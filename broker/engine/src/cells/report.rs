@@ -15,7 +15,7 @@ use crate::services::CurrentStages;
 
 #[derive(Clone)]
 pub(super) struct Reporter {
-    cell: CellId,
+    pub(super) cell: CellId,
     /// In the place of an integration's ID.
     name: Arc<str>,
     pub(super) metrics: CellMetrics,

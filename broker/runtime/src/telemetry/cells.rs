@@ -13,6 +13,7 @@ const RECEIVED: &str = "posthorn_cell_calls_received_total";
 const ABSENT: &str = "posthorn_cell_absent";
 const SKIPPED: &str = "posthorn_cell_calls_skipped_total";
 const RESETS: &str = "posthorn_cell_histories_reset_total";
+const OWED: &str = "posthorn_cell_histories_owed";
 
 label! {
     /// How a call to another cell has ended.
@@ -35,6 +36,7 @@ pub struct CellMetrics {
     pub absent: Gauge,
     pub skipped: Counter,
     pub histories_reset: Counter,
+    pub histories_owed: Gauge,
 }
 
 /// Describes the series. Call this once, before any handle is created.
@@ -56,6 +58,8 @@ pub(super) fn describe(registry: &mut Registry) {
     registry.describe_counters(SKIPPED, vec![cell()], help);
     let help = "Histories whose readers get a reset, because messages of another cell may be permanently lost.";
     registry.describe_counters(RESETS, vec![cell()], help);
+    let help = "Histories on this node with messages that another cell has not confirmed yet. Retire a cell only when this is 0 on all its nodes.";
+    registry.describe_gauges(OWED, vec![cell()], help);
 }
 
 impl CellMetrics {
@@ -70,6 +74,7 @@ impl CellMetrics {
             received: metrics::counter!(RECEIVED, "cell" => cell.to_string()),
             absent: metrics::gauge!(ABSENT, "cell" => cell.to_string()),
             skipped: metrics::counter!(SKIPPED, "cell" => cell.to_string()),
+            histories_owed: metrics::gauge!(OWED, "cell" => cell.to_string()),
             histories_reset: metrics::counter!(RESETS, "cell" => cell.to_string()),
         }
     }

@@ -128,6 +128,22 @@ async fn a_node_that_has_not_joined_forwards_no_message_that_it_cannot_store() {
     scene.expect(&["next"]).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_metric_counts_the_histories_that_another_cell_is_owed() {
+    const OWED: &str = "posthorn_cell_histories_owed{cell=\"1\"}";
+    let mut cells = Cells::prepare(2, Distance::Near, || Cluster::of(1).apis(APIS)).await;
+    cells.bring_up(&[0]).await;
+    let audience = json!({ "apiId": "dev", "stage": "dev", "group": "log" });
+    let request = json!({ "audience": audience, "text": "unread" });
+    assert_eq!(Caller::at(&cells, 0).call("GroupService/Publish", &request).await.reason, "OK");
+    cells[0].await_metric(0, OWED, 1.0).await;
+    cells.bring_up(&[1]).await;
+    cells[0].await_metric(0, OWED, 0.0).await;
+    let request = json!({ "audience": audience });
+    let page = Caller::at(&cells, 1).call("GroupService/ReadHistory", &request).await.body;
+    assert_eq!(page["messages"][0]["text"], "unread");
+}
+
 impl Scene {
     async fn start(count: usize, group: &'static str) -> Scene {
         let cells = Cells::start(count, Distance::Near, || Cluster::of(1).apis(APIS)).await;

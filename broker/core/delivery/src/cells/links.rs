@@ -1,6 +1,6 @@
 //! Everything that delivery needs to reach other cells. A node implements it with gRPC streams, and the simulation with queues.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,8 @@ pub trait CellLinks: Send + Sync {
     /// The other cells that are not retired.
     fn linked(&self) -> Vec<CellId>;
 
+    fn retired(&self) -> Vec<CellId>;
+
     /// The APIs that have a stage with `cells: all`.
     fn spanning_apis(&self) -> BTreeSet<Arc<str>>;
 
@@ -38,6 +40,9 @@ pub trait CellLinks: Send + Sync {
 
     /// It may come under a lock.
     fn on_event(&self, cell: CellId, api: &Arc<str>, event: CellEvent);
+
+    /// A review has counted this node's histories with messages that a cell has not confirmed.
+    fn on_owed(&self, histories: &BTreeMap<CellId, usize>);
 }
 
 #[derive(Clone)]

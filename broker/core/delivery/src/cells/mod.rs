@@ -12,7 +12,7 @@ use std::mem;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use posthorn_cluster::directory::VERSION_6;
+use posthorn_cluster::directory::{VERSION_6, VERSION_7};
 use posthorn_types::ids::CellId;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::topic::{Audience, Topic};
@@ -24,8 +24,8 @@ use crate::cells::liveness::{CellLiveness, STALL_MAX, TICK};
 use crate::cells::total::{Missing, Need, Part, is_lasting};
 use crate::host::{BoxThen, Host, Then};
 use crate::peers::request::Total;
-use crate::peers::rpc::Rules;
-use crate::rules::HistoryRules;
+use crate::peers::rpc::CellRules;
+use crate::rules::{HistoryRules, Selector};
 
 /// A recipient stays this long after the settings and the calls have last needed it.
 const UNUSED_MAX: Duration = Duration::from_secs(10);
@@ -43,6 +43,10 @@ type RecipientKey = (CellId, Arc<str>);
 struct Recipient {
     liveness: CellLiveness,
     protocol: Protocol,
+    /// The protocol version of the cell's nodes, or 0 if the cell names neither it nor `kept`.
+    version: u32,
+    /// The histories that the cell keeps.
+    kept: Vec<Selector>,
     used_at: Instant,
     /// Calls with an error that may pass. If the cell becomes absent before its next progress, they can still succeed.
     undecided: Vec<Undecided>,
@@ -101,7 +105,9 @@ impl<H: Host> Cells<H> {
             return Reached::default();
         }
         let all = self.rules.configured(|topics| is_wanted(topics) && self.spans(topics));
-        Reached::of_replication(Rules { number: 1, all }.encode_to_vec().into())
+        let version = self.host.directory(|all| all.version());
+        let kept = self.rules.kept(is_wanted);
+        Reached::of_replication(CellRules { number: 1, all, version, kept }.encode_to_vec().into())
     }
 
     pub(crate) fn review(self: &Arc<Self>) {
@@ -117,6 +123,32 @@ impl<H: Host> Cells<H> {
 
     pub(crate) fn linked(&self) -> Vec<CellId> {
         self.links.get().map(|links| links.linked()).unwrap_or_default()
+    }
+
+    /// The retired cells, once all nodes can pass their entries on.
+    pub(crate) fn retired(&self) -> Vec<CellId> {
+        self.links
+            .get()
+            .filter(|_| self.inherits())
+            .map(|links| links.retired())
+            .unwrap_or_default()
+    }
+
+    /// Whether all nodes can store the entries of retired cells apart from others.
+    pub(crate) fn inherits(&self) -> bool {
+        self.host.directory(|all| all.version()) >= VERSION_7
+    }
+
+    /// Whether a cell has this protocol version, and would accept a catch-up of the topic.
+    pub(crate) fn accepts(self: &Arc<Self>, cell: CellId, topic: &Topic, version: u32) -> bool {
+        self.with(cell, &topic.api, |own| {
+            let keeps = own.version == 0 || own.kept.iter().any(|kept| kept.matches(topic));
+            keeps && own.version.max(VERSION_6) >= version
+        })
+    }
+
+    pub(crate) fn report_owed(&self, histories: &BTreeMap<CellId, usize>) {
+        self.links.get().inspect(|links| links.on_owed(histories));
     }
 
     pub(crate) fn spans(&self, topic: &Topic) -> bool {
@@ -161,6 +193,8 @@ impl<H: Host> Cells<H> {
             Recipient {
                 liveness: CellLiveness::new(now),
                 protocol: Protocol::Unknown,
+                version: 0,
+                kept: Vec::new(),
                 used_at: now,
                 undecided: Vec::new(),
             }
@@ -213,9 +247,13 @@ impl<H: Host> Cells<H> {
         let this = self.clone();
         self.send(key.0, &probe, move |answer| {
             let Ok(answer) = answer else { return };
-            let Rules { number, mut all } = Rules::decode(answer.replication()).unwrap_or_default();
+            let CellRules { number, mut all, version, kept } =
+                CellRules::decode(answer.replication()).unwrap_or_default();
+            let kept = kept.iter().map(Topic::from).filter_map(Selector::of).collect();
             let mut recipients = this.recipients.lock();
             let Some(recipient) = recipients.get_mut(&key) else { return };
+            recipient.version = version;
+            recipient.kept = kept;
             recipient.protocol = if number > 0 { Protocol::Replication } else { Protocol::Reports };
             drop(recipients);
             all.retain(|rule| *rule.topics.api == *key.1 && this.spans(&(&rule.topics).into()));

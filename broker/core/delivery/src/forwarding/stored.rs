@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use posthorn_types::ids::CellId;
 use posthorn_types::message::command::Command;
-use posthorn_types::message::outcome::{DeliverError, Reached};
+use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::post::Stamping;
 use posthorn_types::message::topic::Topic;
 use posthorn_types::sync::Mutex;

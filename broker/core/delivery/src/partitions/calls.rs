@@ -64,12 +64,18 @@ pub(super) fn perform(
         *history = History::new((circumstances.unique)(), call.retention);
         history.is_in_doubt = is_replaced;
         history.created_at = now;
+        history.dropped_at = now;
     }
     // The standby may not see a member that leaves soon.
     let is_use_news = history.used_at / MINUTE_S != now / MINUTE_S;
     history.retention = call.retention;
     history.used_at = now;
     history.expire(now);
+    let is_shared = !history.origins.0.is_empty();
+    let is_wide = is_shared && (call.exchange.is_some() || history.exceeds(call.retention));
+    if is_wide {
+        exchange::widen(history, here);
+    }
 
     let from = history.last;
     let mut writer = Writer { history, circumstances, added: Vec::new(), stamps: BTreeMap::new() };
@@ -80,6 +86,9 @@ pub(super) fn perform(
     }
     let Writer { added, stamps, .. } = writer;
     reply.stamps = stamps;
+    if is_wide {
+        exchange::narrow(history, here, call.retention);
+    }
     read(history, call, &mut reply);
 
     let is_changed =
@@ -179,8 +188,8 @@ impl Writer<'_> {
     }
 
     fn stamp(&mut self, here: &mut Here<'_>, change: &mut Entry, body: &[u8]) {
-        let origins = self.history.origins.0.iter().map(|origin| origin.newest);
-        let mut writers = origins.filter(|newest| newest.number > 0);
+        let origins = self.history.origins.0.iter().filter(|own| own.retired_until.is_none());
+        let mut writers = origins.map(|origin| origin.newest).filter(|newest| newest.number > 0);
         // A reader may stop at the end, so a later reset would not help.
         if writers.any(|newest| change.unreachable_cells & 1 << newest.cell != 0) {
             self.added.push(self.history.push_gap(here.now, (self.circumstances.unique)()));
@@ -287,11 +296,12 @@ fn read(history: &History, call: &Call, reply: &mut Reply) {
         reply.last -= 1;
     }
     let first = history.first();
+    let newest = call.offset.min(call.retention.messages_max.into());
     reply.from = match call.epoch {
         None if call.avoids_gaps => {
-            reply.last.saturating_sub(call.offset).max(first).max(history.last_gap())
+            reply.last.saturating_sub(newest).max(first).max(history.last_gap())
         }
-        None => last.saturating_sub(call.offset).max(first),
+        None => last.saturating_sub(newest).max(first),
         Some(_) => kept_from(first).unwrap_or(first),
     };
     // A page ends before a gap. The next begins after it, as if messages had expired.

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use posthorn_types::ids::CellId;
 use posthorn_types::message::topic::Topic;
 
 use crate::partitions::budgets::{Budget, Budgets};
@@ -29,6 +30,8 @@ pub(super) struct Review {
     /// For each API that is short of memory: how long its empty histories may be unused, in seconds.
     pub(super) unused_max_s: BTreeMap<Arc<str>, u32>,
     pub(super) kept: EmptyHistories,
+    /// The number of histories that owe entries to each other cell.
+    pub(super) owed: BTreeMap<CellId, usize>,
 }
 
 impl EmptyHistories {
@@ -52,7 +55,11 @@ impl EmptyHistories {
         let limits = self.0.iter().filter_map(|(api, of_api)| {
             Some((api.clone(), budgets.of(api, |budget| of_api.unused_max_s(budget))?))
         });
-        Review { unused_max_s: limits.collect(), kept: EmptyHistories::default() }
+        Review {
+            unused_max_s: limits.collect(),
+            kept: EmptyHistories::default(),
+            owed: BTreeMap::new(),
+        }
     }
 }
 

@@ -3,11 +3,15 @@
 use std::mem;
 
 use posthorn_session::histories::page::PAGE_BYTES_MAX;
+use posthorn_types::message::history::Retention;
 
 use crate::history::entry;
 use crate::partitions::histories::History;
-use crate::partitions::origins::{Here, Place, is_cell};
-use crate::peers::rpc::{Entry, Exchange, Extent, Holdings, Reply, Shipment, Stamp, Verdict};
+use crate::partitions::origins::{Here, Place, digest, is_cell};
+use crate::partitions::retired::RETIRED_MAX;
+use crate::peers::rpc::{
+    Entry, EntryId, Exchange, Extent, Holdings, Reply, Shipment, Stamp, Verdict,
+};
 
 /// The entries that one page looks at, and those that it has.
 const VISITED_MAX: u64 = 16 * 1024;
@@ -29,12 +33,16 @@ pub(super) fn is_valid(own_cell: u32, exchange: &Exchange, entries: &[Entry]) ->
     let sender = exchange.shipment.as_ref().map(|shipment| shipment.newest.id.cell);
     let asker = exchange.holdings.as_ref().map(|holdings| holdings.cell);
     let is_other = |cell| is_cell(cell) && cell != own_cell;
+    let retired = exchange.shipment.as_ref().map_or(&[][..], |shipment| &shipment.retired);
     let is_stamped = |body: &[u8]| {
         body.len() <= entry::BYTES_MAX + entry::STAMP_BYTES_MAX
-            && entry::stamp_of(body).is_some_and(|stamp| is_other(stamp.id.cell))
+            && entry::stamp_of(body)
+                .is_some_and(|Stamp { id, .. }| is_other(id.cell) || covers(retired, id))
     };
     sender.and(asker).is_none()
         && sender.or(asker).is_none_or(is_other)
+        && retired.len() <= RETIRED_MAX
+        && retired.iter().all(|id| is_cell(id.cell) && id.sequence != 0)
         && entries.iter().all(|entry| entry.body.as_deref().is_some_and(is_stamped))
 }
 
@@ -44,13 +52,21 @@ pub(super) fn export(history: &mut History, here: &Here<'_>, holdings: &Holdings
     if holdings.page_bytes == 0 {
         return Exchange::default();
     }
+    let mut retired = Vec::new();
+    if holdings.retired.is_some() && here.lists(holdings.cell) {
+        retired.extend(history.origins.retired());
+    }
+    retired.iter().for_each(|id| theirs.inherit(here, *id, u64::MAX));
     let target = history.origins.get_mut(holdings.cell);
+    let offered = digest(retired.iter().copied());
+    let has_other_offer = offered != mem::replace(&mut target.passed_retired, offered);
     let held = holdings.newest.iter().fold(0, |sum, id| id.number.saturating_add(sum));
     // Older holdings may lack the entries that link them to those after this offset.
-    if held < mem::replace(&mut target.held, held) {
+    if held < mem::replace(&mut target.held, held) || has_other_offer {
         target.passed = 0;
     }
     let target = *target;
+    let own = history.origins.get(here.cell).newest;
     let first = target.passed.max(history.first());
     let mut extent = Extent { end: first, last: history.last, next_bytes: 0 };
     let mut entries = Vec::new();
@@ -59,10 +75,16 @@ pub(super) fn export(history: &mut History, here: &Here<'_>, holdings: &Holdings
         let age_s = here.now.saturating_sub(history.stored_at(offset));
         let precedes_loss = holdings.lost_s.is_some_and(|lost_s| lost_s <= age_s + AGE_MARGIN_S);
         let lacked = history.stamp(offset).filter(|stamp| match stamp.id.cell {
-            cell if cell == here.cell => stamp.id.number > target.confirmed,
+            // The readers of a lost history may have got the entry before their reset.
+            _ if covers(&retired, stamp.id) => {
+                !theirs.has(stamp.id) && (!precedes_loss || theirs.of(stamp.id).newest.number > 0)
+            }
+            cell if cell == here.cell => {
+                own.shares_sequence(stamp.id) && stamp.id.number > target.confirmed
+            }
             // After a loss on either side, only its own cell knows where the other must begin.
-            cell if theirs.get(cell).newest.sequence == 0
-                && (precedes_loss || history.origins.get(cell).has_lost) =>
+            _ if theirs.of(stamp.id).newest.sequence == 0
+                && (precedes_loss || history.origins.of(stamp.id).has_lost) =>
             {
                 false
             }
@@ -77,22 +99,62 @@ pub(super) fn export(history: &mut History, here: &Here<'_>, holdings: &Holdings
                 break;
             }
             theirs.advance(stamp.id);
-            entries.push(Entry { key: history.key(offset), body: Some(body), ..Entry::default() });
+            let key = history.key(offset);
+            entries.push(Entry { key, body: Some(body), age_s, ..Entry::default() });
         } else if entries.is_empty() {
             history.origins.get_mut(holdings.cell).passed = offset;
         }
         extent.end = offset;
     }
-    let shipment = Shipment { extent: Some(extent), ..history.origins.shipment(here) };
+    let dropped_s = here.now.saturating_sub(history.dropped_at);
+    let shipment =
+        Shipment { extent: Some(extent), retired, dropped_s, ..history.origins.shipment(here) };
     Exchange { shipment: Some(shipment), entries, holdings: None }
+}
+
+/// Gives a history room for the messages of all cells, so that theirs evict none that it owes them.
+pub(super) fn widen(history: &mut History, here: &Here<'_>) {
+    let cells = 1 + here.linked.len() as u32;
+    let Retention { messages_max, bytes_max, .. } = &mut history.retention;
+    *messages_max = messages_max.saturating_mul(cells);
+    *bytes_max = bytes_max.saturating_mul(cells);
+}
+
+/// Takes that room back, as far as the oldest messages are not owed.
+pub(super) fn narrow(history: &mut History, here: &Here<'_>, retention: Retention) {
+    while history.exceeds(retention) {
+        let origins = &history.origins;
+        let is_owed = |Stamp { id, .. }| {
+            here.linked.iter().any(|cell| match origins.find_retired(id) {
+                Some(_) => origins.owes_retired(cell.number()),
+                None => id.cell == here.cell && id.number > origins.get(cell.number()).confirmed,
+            })
+        };
+        if history.stamp(history.first() + 1).is_some_and(is_owed) {
+            return;
+        }
+        history.drop_oldest();
+    }
+    history.retention = retention;
 }
 
 impl Import<'_> {
     /// Members are sent the entries whose outcome has an offset.
     pub(super) fn append(&mut self, shipment: &Shipment, entries: &[Entry], reply: &mut Reply) {
-        let age_s = self.here.now.saturating_sub(self.history.created_at);
+        let newest = shipment.newest.id;
+        if self.here.lists(newest.cell) {
+            self.history.origins.revive(newest);
+        }
+        if shipment.extent.is_some() {
+            let next = self.history.last + 1;
+            shipment
+                .retired
+                .iter()
+                .for_each(|id| self.history.origins.inherit(self.here, *id, next));
+        }
+        let age_s = self.age_s();
         if self.history.origins.meet(self.here.cell, age_s, shipment) {
-            self.add_gap();
+            self.add_gap(entries.first().map_or(0, |entry| entry.age_s));
         }
         for entry in entries {
             let outcome = self.append_one(shipment, entry);
@@ -101,15 +163,17 @@ impl Import<'_> {
             }
             reply.appended.push(outcome.into());
         }
-        let newest = shipment.newest.id;
-        if shipment.extent.is_some_and(|extent| extent.end == extent.last)
-            && self.history.origins.get(newest.cell).newest.number < newest.number
-        {
-            if shipment.is_pulled {
-                return reply.set_verdict(Verdict::Early);
+        if shipment.extent.is_none_or(|extent| extent.end != extent.last) {
+            return;
+        }
+        for &id in shipment.retired.iter().chain([&newest]) {
+            if self.history.origins.of(id).newest.number < id.number {
+                if shipment.is_pulled && id == newest {
+                    return reply.set_verdict(Verdict::Early);
+                }
+                self.skip(shipment, id, 0);
+                self.history.origins.advance(id);
             }
-            self.add_gap();
-            self.history.origins.advance(newest);
         }
     }
 
@@ -124,19 +188,23 @@ impl Import<'_> {
         match self.history.origins.place_of(stamp) {
             Place::Known if is_page => return Ok(0),
             Place::Known => return Ok(same.unwrap_or(0)),
-            Place::Early if id.cell != shipment.newest.id.cell => return Ok(0),
-            Place::Early if is_page && !shipment.is_pulled => self.add_gap(),
+            _ if id.cell == self.here.cell && self.history.origins.find_retired(id).is_none() => {
+                return Ok(0);
+            }
+            Place::Early if covers(&shipment.retired, id) => self.skip(shipment, id, entry.age_s),
+            Place::Early if !id.shares_sequence(shipment.newest.id) => return Ok(0),
+            Place::Early if is_page && !shipment.is_pulled => self.skip(shipment, id, entry.age_s),
             Place::Early => return Err(Verdict::Early),
             // The stored stamps must form a chain, or this cell could not pass their entries on.
             Place::Next => {
-                let repeated_after = self.history.origins.get(id.cell).repeated_after;
+                let repeated_after = self.history.origins.of(id).repeated_after;
                 previous = previous.min(repeated_after.unwrap_or(previous));
             }
         }
         self.history.origins.advance(id);
         if let Some(offset) = same {
             let repeated_after = self.history.stamp(offset).map(|_| previous);
-            self.history.origins.get_mut(id.cell).repeated_after = repeated_after;
+            self.history.origins.of_mut(id).repeated_after = repeated_after;
             return Ok(offset);
         }
         if previous != stamp.previous {
@@ -145,22 +213,47 @@ impl Import<'_> {
         if self.history.has_ended {
             // The caller of a forwarded entry still waits, and learns that the end came first.
             if is_page {
-                self.add_gap();
+                self.add_gap(0);
             }
             return Err(Verdict::Ended);
         }
         // Two cells that were apart may have accepted different messages with one key.
         let key = if found.is_some() { (self.unique)() } else { entry.key };
         self.history.has_ended = entry::head(&body).1;
-        let entry = Entry { key, body: Some(body), ..Entry::default() };
-        self.history.push(self.here.now, &entry);
+        let entry = Entry { key, body: Some(body), age_s: entry.age_s, ..Entry::default() };
+        self.history.push(self.here.now.saturating_sub(entry.age_s), &entry);
+        if let Some(until) = &mut self.history.origins.of_mut(id).retired_until {
+            *until = self.history.last;
+        }
         self.added.push(entry);
         Ok(self.history.last)
     }
 
-    fn add_gap(&mut self) {
+    /// Entries of this one's cell are gone. Its first ones need no gap if they are older than this
+    /// history, because no reader has a position before them. A gap would hide other cells' entries.
+    fn skip(&mut self, shipment: &Shipment, id: EntryId, age_s: u32) {
+        let are_older = shipment.dropped_s > self.age_s() + AGE_MARGIN_S;
+        if !are_older || self.history.origins.of(id).newest.number > 0 {
+            self.add_gap(age_s);
+        }
+    }
+
+    fn age_s(&self) -> u32 {
+        self.here.now.saturating_sub(self.history.created_at)
+    }
+
+    /// The gap gets the age of the next entry, which could not expire before it.
+    fn add_gap(&mut self, age_s: u32) {
         if !self.added.last().is_some_and(entry::is_gap) && !self.history.has_gap_after_end() {
-            self.added.push(self.history.push_gap(self.here.now, (self.unique)()));
+            let gap = self.history.push_gap(self.here.now.saturating_sub(age_s), (self.unique)());
+            self.added.push(Entry { age_s, ..gap });
         }
     }
 }
+
+fn covers(newest: &[EntryId], id: EntryId) -> bool {
+    newest.iter().any(|newest| newest.shares_sequence(id) && id.number <= newest.number)
+}
+
+#[cfg(test)]
+mod tests;

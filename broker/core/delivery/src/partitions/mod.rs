@@ -23,6 +23,7 @@ mod overtakers;
 mod partition;
 mod primary;
 mod reconcile;
+mod retired;
 mod trim;
 mod values;
 mod writers;
@@ -148,6 +149,7 @@ impl<H: Host> Partitions<H> {
             unprotected += if partition.is_alone() { partition.store.len() } else { 0 };
         }
         *self.empty.lock() = review.kept;
+        self.history.cells.report_owed(&review.owed);
         let mut bytes = 0;
         for (api, of_api) in self.budgets.report() {
             self.host.on_history_bytes(&api, of_api);

@@ -7,6 +7,7 @@
 //!
 //! * The entries of one cell are appended once, in their order. If some are missing, a gap entry precedes the next.
 //! * Only that cell itself shows that they are missing for good. Others just pass its entries on, so that their own do not overtake.
+//!   Once it is retired, they take its place (`retired`).
 //!
 //! The sequence belongs to the partition, so it goes on when an unused history is dropped. A new sequence means a loss.
 
@@ -46,6 +47,9 @@ pub(super) struct Here<'h> {
     pub(super) cell: u32,
     pub(super) now: u32,
     pub(super) sequence: &'h mut Sequence,
+    pub(super) linked: Vec<CellId>,
+    /// Whether this cell accepts the entries of retired cells.
+    pub(super) inherits: bool,
 }
 
 impl Origins {
@@ -58,6 +62,10 @@ impl Origins {
         id.number = here.sequence.last;
         debug_assert!(id.number > *previous, "the partition's sequence has gone back");
         self.get_mut(here.cell).newest = *id;
+        // A new cell must get them first. Later entries wait for this one.
+        if *previous == 0 {
+            shipment.retired = self.retired().collect();
+        }
         for origin in self.0.iter_mut().filter(|origin| origin.is_news) {
             origin.is_news = false;
             shipment.after.push(origin.newest);
@@ -83,8 +91,7 @@ impl Origins {
     /// Call this before the entries of a shipment. True if its cell may have lost entries that this history's readers are owed.
     pub(super) fn meet(&mut self, own_cell: u32, age_s: u32, shipment: &Shipment) -> bool {
         let theirs = shipment.newest.id;
-        let Origin { newest: known, is_met, repeated_after, has_lost, .. } =
-            self.get_mut(theirs.cell);
+        let Origin { newest: known, is_met, repeated_after, has_lost, .. } = self.of_mut(theirs);
         // A cell that never publishes to the history must not cost it a gap.
         if known.number == 0 && theirs.number == 0 {
             return false;
@@ -103,7 +110,7 @@ impl Origins {
     }
 
     pub(super) fn place_of(&self, Stamp { id, previous }: Stamp) -> Place {
-        let known = self.get(id.cell).newest;
+        let known = self.of(id).newest;
         if ![0, id.sequence].contains(&known.sequence) || previous > known.number {
             Place::Early
         } else if id.number <= known.number {
@@ -113,15 +120,21 @@ impl Origins {
         }
     }
 
+    pub(super) fn has(&self, id: EntryId) -> bool {
+        self.place_of(Stamp { id, previous: 0 }) == Place::Known
+    }
+
     /// Whether a forwarded entry has overtaken one that its cell had stored before it.
     pub(super) fn is_early(&self, own_cell: u32, shipment: &Shipment) -> bool {
         let mut met = self.clone();
         met.meet(own_cell, 0, shipment);
         let lacks = |id: &EntryId| {
-            id.cell != own_cell && met.place_of(Stamp { id: *id, previous: 0 }) == Place::Next
+            (id.cell != own_cell || met.find_retired(*id).is_some())
+                && met.place_of(Stamp { id: *id, previous: 0 }) == Place::Next
         };
         match met.place_of(shipment.newest) {
             Place::Known => false,
+            Place::Next if !shipment.retired.iter().all(|id| self.has(*id)) => true,
             Place::Next => shipment.after.iter().any(lacks),
             Place::Early => true,
         }
@@ -129,23 +142,33 @@ impl Origins {
 
     /// The history has taken an entry of another cell, or has a gap up to it.
     pub(super) fn advance(&mut self, id: EntryId) {
-        let origin = self.get_mut(id.cell);
+        let origin = self.of_mut(id);
         origin.newest = id;
         origin.is_news = true;
         origin.repeated_after = None;
     }
 
     pub(super) fn holdings(&self, here: &Here<'_>) -> Holdings {
-        let newest = self.0.iter().map(|origin| origin.newest).collect();
-        Holdings { cell: here.cell, newest, page_bytes: 0, lost_s: here.lost_s() }
+        let met = self.0.iter().filter(|origin| origin.newest.sequence != 0);
+        let (retired, active): (Vec<&Origin>, _) = met.partition(|own| own.retired_until.is_some());
+        let newest = retired.iter().chain(&active).map(|origin| origin.newest).collect();
+        let retired = here.inherits.then_some(retired.len() as u32);
+        Holdings { cell: here.cell, newest, page_bytes: 0, lost_s: here.lost_s(), retired }
     }
 
     /// Takes the holdings of another cell as a confirmation. Returns that cell's origins.
     pub(super) fn on_holdings(&mut self, own_cell: u32, holdings: &Holdings) -> Origins {
         let mut theirs = Origins::default();
-        holdings.newest.iter().filter(|id| is_cell(id.cell)).for_each(|id| theirs.advance(*id));
+        let mut ids = holdings.newest.iter().copied().filter(|id| is_cell(id.cell));
+        for id in ids.by_ref().take(holdings.retired.unwrap_or(0) as usize) {
+            theirs.add_retired(id, 0);
+        }
+        ids.for_each(|id| theirs.advance(id));
+        if self.owes_retired(holdings.cell) && self.retired().all(|id| theirs.has(id)) {
+            self.get_mut(holdings.cell).confirmed_retired = digest(self.retired());
+        }
         let own = self.get(own_cell).newest;
-        let has = theirs.get(own_cell).newest;
+        let has = theirs.of(own).newest;
         if has.sequence == own.sequence {
             self.confirm(holdings.cell, has.number.min(own.number));
         }
@@ -171,14 +194,27 @@ impl Origins {
         origin.stalled_reviews == STALLED_REVIEWS
     }
 
+    /// The origin of an entry, which may be retired.
+    pub(super) fn of(&self, id: EntryId) -> Origin {
+        self.find_retired(id).map_or_else(|| self.get(id.cell), |index| self.0[index])
+    }
+
+    pub(super) fn of_mut(&mut self, id: EntryId) -> &mut Origin {
+        match self.find_retired(id) {
+            Some(index) => &mut self.0[index],
+            None => self.get_mut(id.cell),
+        }
+    }
+
+    /// The origin of the cluster that has this number now.
     pub(super) fn get(&self, cell: u32) -> Origin {
         let unmet = Origin { newest: EntryId { cell, ..EntryId::default() }, ..Origin::default() };
-        self.0.iter().find(|origin| origin.newest.cell == cell).copied().unwrap_or(unmet)
+        self.0.iter().find(|origin| origin.is_active(cell)).copied().unwrap_or(unmet)
     }
 
     pub(super) fn get_mut(&mut self, cell: u32) -> &mut Origin {
         debug_assert!(is_cell(cell), "the number of origins has no limit");
-        let found = self.0.iter().position(|origin| origin.newest.cell == cell);
+        let found = self.0.iter().position(|origin| origin.is_active(cell));
         let index = found.unwrap_or_else(|| {
             self.0.reserve_exact(1);
             self.0.push(self.get(cell));
@@ -193,6 +229,10 @@ impl Origins {
 }
 
 impl Here<'_> {
+    pub(super) fn lists(&self, cell: u32) -> bool {
+        self.linked.iter().any(|linked| linked.number() == cell)
+    }
+
     fn lost_s(&self) -> Option<u32> {
         self.sequence.state(self.now)?.lost_s
     }
@@ -228,4 +268,9 @@ impl Sequence {
 
 pub(super) fn is_cell(number: u32) -> bool {
     CellId::new(number).is_some()
+}
+
+/// Changes with each further entry, because sequences are random and numbers grow. 0 for none.
+pub(super) fn digest(ids: impl Iterator<Item = EntryId>) -> u64 {
+    ids.fold(0, |sum, id| id.sequence.wrapping_add(id.number).wrapping_add(sum))
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use posthorn_cluster::assignments::{PartitionId, partition_of};
+use posthorn_cluster::directory::{VERSION_6, VERSION_7};
 use posthorn_types::ids::{CellId, NodeRun};
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::history::{Position, Retention};
@@ -245,7 +246,13 @@ impl<H: Host> Partitions<H> {
             partition.sequence.begin(circumstances.unique);
         }
         let now = circumstances.now;
-        let mut here = Here { cell: self.cell(), now, sequence: &mut partition.sequence };
+        let mut here = Here {
+            cell: self.cell(),
+            now,
+            sequence: &mut partition.sequence,
+            linked: self.history.cells.linked(),
+            inherits: call.exchange.is_some() && self.history.cells.inherits(),
+        };
         let is_question = call.exchange.as_ref().is_some_and(|step| step.holdings.is_some());
         let mut perform = |history: &mut History| {
             calls::perform(&topic, history, &mut call, circumstances, &mut here)
@@ -282,15 +289,22 @@ impl<H: Host> Partitions<H> {
         origins: &mut Origins,
         linked: &[CellId],
         role: Role,
+        review: &mut Review,
     ) -> bool {
         let cells = &self.history.cells;
         let delay = if role == Role::Primary { Duration::ZERO } else { STANDBY_DELAY };
         let mut owes = false;
         for &cell in linked {
-            if !origins.owes(self.cell(), cell.number()) {
+            let owes_own = origins.owes(self.cell(), cell.number());
+            if !owes_own && !origins.owes_retired(cell.number()) {
                 continue;
             }
             owes = true;
+            if !self.history.rules.keeps_messages(topic) {
+                break;
+            }
+            *review.owed.entry(cell).or_default() += 1;
+            let version = if owes_own { VERSION_6 } else { VERSION_7 };
             let is_stalled = origins.is_stalled(cell.number());
             let Some(present_for) = cells.present_for(cell, &topic.api) else { continue };
             match cells.protocol(cell, &topic.api) {
@@ -299,6 +313,8 @@ impl<H: Host> Partitions<H> {
                 Protocol::Reports => {
                     origins.confirm(cell.number(), origins.get(self.cell()).newest.number);
                 }
+                // Copies that are sure to be rejected would take the places of the others.
+                Protocol::Replication if !cells.accepts(cell, topic, version) => (),
                 Protocol::Replication if is_stalled && present_for >= delay => {
                     self.history.catch_up.push_in_background(cell, topic.clone());
                 }
@@ -397,12 +413,15 @@ impl<H: Host> Partitions<H> {
     pub(super) fn expire(self: &Arc<Self>, id: PartitionId, scan: &mut Scan, review: &mut Review) {
         let (now, mut in_doubt, mut aged) = (self.seconds(), Vec::new(), Vec::new());
         let linked = self.history.cells.linked();
+        let retired = self.history.cells.retired();
         self.with_partition(id, |partition| {
             let (is_primary, mut unused) =
                 (partition.role == Role::Primary && !partition.is_swapping, Vec::new());
             partition.store.scan(scan, |topic, history| {
                 history.expire(now);
-                let owes = self.replicate(topic, &mut history.origins, &linked, partition.role);
+                history.origins.review_retired(&retired, history.first()..history.last);
+                let owes =
+                    self.replicate(topic, &mut history.origins, &linked, partition.role, review);
                 if is_primary && std::mem::take(&mut history.is_in_doubt) {
                     in_doubt.push(topic.clone());
                 }

@@ -66,7 +66,7 @@ pub(super) struct Foreign {
 
 /// The topics to which a rule applies.
 #[derive(Clone, PartialEq)]
-pub(super) struct Selector {
+pub(crate) struct Selector {
     /// The name of this topic's group or user is the source of `pattern`.
     pub(super) topics: Topic,
     pattern: Pattern,
@@ -113,6 +113,12 @@ impl KnownRules {
     pub(super) fn suspend(&mut self, is_unserved: impl Fn(&Topic) -> bool) {
         self.suspended.clone_from(&self.in_force);
         self.suspended.retain(|topics, _| is_unserved(topics));
+    }
+
+    /// The patterns of the served histories that keep messages.
+    pub(super) fn kept(&self) -> impl Iterator<Item = &Topic> {
+        let of_messages = self.in_force.iter().filter(|(_, retention)| !retention.keeps_values());
+        of_messages.map(|(topics, _)| topics).filter(|topics| !self.suspended.contains_key(topics))
     }
 
     pub(super) fn was_dropped(&self, topic: &Topic) -> bool {
@@ -174,12 +180,12 @@ impl Foreign {
 }
 
 impl Selector {
-    fn of(topics: Topic) -> Option<Selector> {
+    pub(crate) fn of(topics: Topic) -> Option<Selector> {
         let (Audience::Group(text) | Audience::User(text)) = &topics.audience else { return None };
         Some(Selector { pattern: text.parse().ok()?, topics })
     }
 
-    pub(super) fn matches(&self, Topic { api, stage, audience }: &Topic) -> bool {
+    pub(crate) fn matches(&self, Topic { api, stage, audience }: &Topic) -> bool {
         let name = match (&self.topics.audience, audience) {
             (Audience::Group(_), Audience::Group(name))
             | (Audience::User(_), Audience::User(name)) => name,

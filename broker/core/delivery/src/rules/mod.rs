@@ -25,10 +25,10 @@ use posthorn_types::sync::{Mutex, RwLock};
 
 use crate::host::{BoxThen, Event, Host};
 use crate::peers::Peers;
-use crate::peers::rpc::{HistoryRule, Reply, Rpc, Rules, Verdict};
+use crate::peers::rpc::{HistoryRule, Name, Reply, Rpc, Rules, Verdict};
 use crate::rules::deferred::Deferred;
-pub(crate) use crate::rules::known::Lapse;
 use crate::rules::known::{Foreign, KnownRules, NodeRules};
+pub(crate) use crate::rules::known::{Lapse, Selector};
 use crate::settings::CHANGE_TIMEOUT;
 
 /// The rules for histories at all nodes.
@@ -176,6 +176,11 @@ impl<H: Host> HistoryRules<H> {
             .filter(|rule| is_wanted(&(&rule.topics).into()))
             .cloned()
             .collect()
+    }
+
+    /// The patterns of the histories that keep messages, including those that this node has learned.
+    pub(crate) fn kept(&self, is_wanted: impl Fn(&Topic) -> bool) -> Vec<Name> {
+        self.state.lock().known.kept().filter(|topics| is_wanted(topics)).map(Name::from).collect()
     }
 
     /// Whether a publish must go through [`HistoryRules::defer`].

@@ -36,6 +36,8 @@ pub(crate) struct State {
     pub(crate) accepts_copies: bool,
     /// Whether its settings have the histories of orders.
     pub(crate) has_orders: bool,
+    /// The settings of a cell, once the process has loaded them.
+    pub(crate) news: Option<crate::cells::News>,
     pub(crate) behind: Vec<NodeId>,
     /// By when they are due, in the order of the calls.
     pub(crate) timers: BTreeMap<(Instant, u64), Job>,
@@ -79,6 +81,7 @@ impl State {
             batcher: UpdateBatcher::default(),
             accepts_copies: true,
             has_orders: true,
+            news: None,
             behind: Vec::new(),
             timers: BTreeMap::new(),
             jobs: 0,
@@ -212,7 +215,7 @@ impl Host for SimulatedHost {
     }
 
     fn history(&self, topic: &Topic) -> Option<Rule> {
-        if let Some(rule) = crate::cells::rule(topic) {
+        if let Some(rule) = crate::cells::rule(topic, || self.state(|state| state.news)) {
             return Some(rule);
         }
         let of_order = crate::endings::rule(topic).filter(|_| self.state(|state| state.has_orders));

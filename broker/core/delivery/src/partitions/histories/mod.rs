@@ -56,6 +56,8 @@ pub(super) struct History {
     /// Members may have missed a message without knowing.
     pub(super) is_in_doubt: bool,
     pub(super) created_at: u32,
+    /// No message that this copy has dropped or missed is newer than this.
+    pub(super) dropped_at: u32,
     /// When it last had a call, or was seen with members.
     pub(super) used_at: u32,
     /// When this node last looked for members.
@@ -195,6 +197,7 @@ impl Store {
             if (history.epoch, history.last) != (part.epoch, part.from) {
                 *history = History { last: part.from, ..History::new(part.epoch, part.retention) };
                 history.created_at = now.saturating_sub(part.age_s);
+                history.dropped_at = now;
             }
             history.origins.0.clone_from(&part.origins);
             history.retention = part.retention;
@@ -242,6 +245,11 @@ impl History {
             None => (self.kept as u64, self.message_bytes()),
         };
         (messages > 0).then_some(HistorySize { messages, bytes, has_ended: self.has_ended })
+    }
+
+    /// Whether it keeps more messages than these limits allow.
+    pub(super) fn exceeds(&self, Retention { messages_max, bytes_max, .. }: Retention) -> bool {
+        self.kept > 1 && (self.kept > messages_max as usize || self.ring.len() > bytes_max as usize)
     }
 
     /// Whether it has no messages, values or keys.
@@ -324,6 +332,9 @@ impl History {
         self.last += 1;
         if body == Some(entry::GAP) {
             self.last_gaps = [self.last_gaps[1], self.last];
+        }
+        if body.is_none_or(|body| body == entry::GAP) {
+            self.dropped_at = self.dropped_at.max(at);
         }
         let (slots, last) = (&self.slots, self.last);
         self.by_key.insert_unique(key, last as u32, |low| key_of(slots, last, *low));
@@ -471,8 +482,9 @@ impl History {
         Some(start..end(&self.slots[index]))
     }
 
-    fn drop_oldest(&mut self) {
-        let end = self.slots[self.slots.len() - self.kept].end;
+    pub(super) fn drop_oldest(&mut self) {
+        let Slot { at, end, .. } = self.slots[self.slots.len() - self.kept];
+        self.dropped_at = self.dropped_at.max(at);
         self.ring.drain(..end.wrapping_sub(self.dropped) as usize);
         (self.dropped, self.kept) = (end, self.kept - 1);
     }

@@ -37,6 +37,15 @@ pub(super) struct Reader {
     epoch_from: usize,
     /// When each reset came, and after how many messages.
     pub(super) resets: Vec<(Duration, usize)>,
+    /// The number of messages that were published before its cell existed.
+    earlier: usize,
+    pub(super) is_retired: bool,
+}
+
+impl Reader {
+    pub(super) fn after(earlier: usize) -> Reader {
+        Reader { earlier, ..Reader::default() }
+    }
 }
 
 impl Log {
@@ -64,13 +73,15 @@ impl Log {
     /// Call this when all is settled.
     pub(super) fn assert_promises(&self) {
         let name = &self.topic.audience;
-        for (cell, reader) in self.readers.iter().enumerate() {
+        for (cell, reader) in self.readers.iter().enumerate().filter(|(_, own)| !own.is_retired) {
             assert!(
                 reader.resets.is_empty() || self.excuse.is_some(),
                 "{name:?} in cell {cell} has resets without a cause: {:?}",
                 reader.resets
             );
-            for (number, message) in self.messages.iter().enumerate() {
+            // A new cell is not told of the messages that were gone before it began.
+            let first = if self.excuse.is_some() { reader.earlier } else { 0 };
+            for (number, message) in self.messages.iter().enumerate().skip(first) {
                 let got = reader.got.iter().position(|got| *got == number);
                 let reset = reader.resets.iter().find(|(at, _)| *at > message.began_at);
                 let told = got.into_iter().chain(reset.map(|(_, count)| *count)).min();

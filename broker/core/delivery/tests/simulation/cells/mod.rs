@@ -1,33 +1,45 @@
 //! Two or three simulated clusters as cells, each with its own faults. Backends publish to shared histories in any
-//! of them, and repeat their calls anywhere, while the links between the cells fail.
+//! of them, and repeat their calls anywhere, while the links between the cells fail. Then an operator changes the rules,
+//! and replaces two cells.
 
 mod log;
+mod member;
 mod network;
+mod replacements;
+mod rollouts;
+mod settings;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use posthorn_cluster::assignments::partition_of;
-use posthorn_cluster::directory::VERSION_6;
+use posthorn_cluster::directory::VERSION_7;
 use posthorn_delivery::request::Total;
 use posthorn_session::histories::page::Page;
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::recent::IdempotencyKey;
+use posthorn_types::ids::CellId;
 use posthorn_types::message::command::{AudienceRequest, Command};
-use posthorn_types::message::history::{HistoryError, Retention, Rule, Start};
+use posthorn_types::message::history::{HistoryError, Start};
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::post::Post;
-use posthorn_types::message::topic::{Audience, Topic};
+use posthorn_types::message::topic::Topic;
 
 use crate::cells::log::{Log, Published, Reader};
+use crate::cells::member::Member;
 use crate::cells::network::{Network, ready_node};
+use crate::cells::settings::topic_of;
+pub(crate) use crate::cells::settings::{News, rule};
 use crate::chance::Chance;
-use crate::world::World;
+use crate::world::{STEP, World};
 
 const API: &str = "fleet";
 /// A backend ends each answer at some time.
-const GROUPS: [&str; 6] = ["long", "short", "answer-0", "answer-1", "answer-2", "answer-3"];
+const GROUPS: [&str; 7] =
+    ["long", "short", "answer-0", "answer-1", "answer-2", "answer-3", "inbox"];
+/// Only the first cell that is replaced publishes to this group.
+const INBOX: usize = 6;
 const PUBLISHERS: usize = 40;
 const TIMEOUT: Duration = Duration::from_secs(10);
 const STEPS: u64 = 2000;
@@ -35,10 +47,12 @@ const SETTLING_STEPS: u64 = 500;
 const WAITING_STEPS_MAX: u64 = 3000;
 
 struct Fleet {
+    seed: u64,
     worlds: Vec<World>,
     chance: Chance,
     network: Network,
     logs: Vec<Log>,
+    members: Vec<Member>,
     /// With the number of the message.
     publishes: Vec<(usize, Attempt<Total>)>,
     reads: Vec<Attempt<Result<Page, DeliverError>>>,
@@ -64,13 +78,6 @@ fn histories_replicate_between_cells_for_all_fleets() {
     assert!(delayed > 0 || seeds.count() == 1);
 }
 
-pub(crate) fn rule(topic: &Topic) -> Option<Rule> {
-    let is_short = matches!(&topic.audience, Audience::Group(name) if **name == *"short");
-    let messages_max = if is_short { 6 } else { 100_000 };
-    let retention = Retention { age_max_s: 1000, messages_max, bytes_max: 1 << 20, keys_max: 0 };
-    (*topic.api == *API).then_some(Rule { retention, replay: 0 })
-}
-
 impl Fleet {
     fn new(seed: u64, is_shown: bool) -> Fleet {
         let cells = if seed % 3 == 1 { 2 } else { 3 };
@@ -80,16 +87,23 @@ impl Fleet {
         let start = worlds[0].start;
         worlds.iter_mut().for_each(|world| world.start = start);
         let log = |name: &str| Log {
-            topic: Topic { api: API.into(), ..crate::histories::topic_of(name) },
+            topic: topic_of(name),
             messages: Vec::new(),
             readers: (0..cells).map(|_| Reader::default()).collect(),
             excuse: (name == "short").then_some("it is short"),
             is_lost: false,
         };
+        let mut network = Network::default();
+        for cell in 0..worlds.len() {
+            network.add(CellId::new(cell as u32).expect("there are few"));
+            (0..cell).for_each(|other| network.link(cell, other));
+        }
         Fleet {
+            seed,
             worlds,
             chance: Chance::new(seed),
-            network: Network::default(),
+            network,
+            members: Vec::new(),
             logs: GROUPS.map(log).into(),
             publishes: Vec::new(),
             reads: Vec::new(),
@@ -100,17 +114,16 @@ impl Fleet {
     /// Returns the number of messages that have skipped a cell, in histories without a reset.
     fn run(mut self) -> usize {
         self.calm_down();
-        self.step_until(|fleet| fleet.worlds.iter().all(|own| own.truth.version() >= VERSION_6));
+        self.await_upgrade();
+        let cells = self.running();
         for log in 0..GROUPS.len() {
-            (0..self.worlds.len()).for_each(|cell| self.read(log, cell));
+            cells.iter().for_each(|cell| self.read(log, *cell));
         }
-        (0..SETTLING_STEPS / 4).for_each(|_| self.step());
-        self.step_until(|own| {
-            own.logs.iter().flat_map(|log| &log.readers).all(|one| one.position.is_some())
-        });
+        self.await_positions();
         self.worlds.iter_mut().for_each(|world| world.calm = false);
+        self.network.has_faults = true;
         for _ in 0..STEPS {
-            self.disturb();
+            self.disturb(&cells);
             self.step();
         }
         self.calm_down();
@@ -125,19 +138,52 @@ impl Fleet {
             self.settle();
         }
         self.logs.iter().for_each(Log::assert_promises);
+        self.roll_out_rules(if self.seed.is_multiple_of(2) {
+            News::InOneCell
+        } else {
+            News::InAllCells
+        });
+        self.publish(INBOX, 0, false);
+        self.replace(0);
+        let next = self.chance.pick(&self.running()).expect("there are cells");
+        self.replace(next);
+        self.pass(SETTLING_STEPS / 2);
+        self.step_until(|fleet| !fleet.is_anything_owed());
+        self.logs.iter().for_each(Log::assert_promises);
         let whole = self.logs.iter().filter(|log| log.excuse.is_none());
         whole.flat_map(|log| &log.messages).filter(|message| message.has_skipped).count()
     }
 
+    fn running(&self) -> Vec<usize> {
+        (0..self.worlds.len()).filter(|cell| !self.network.stopped.contains(cell)).collect()
+    }
+
+    fn await_upgrade(&mut self) {
+        self.step_until(|fleet| fleet.worlds.iter().all(|own| own.truth.version() >= VERSION_7));
+    }
+
+    fn await_positions(&mut self) {
+        self.pass(SETTLING_STEPS / 4);
+        self.step_until(|own| {
+            own.logs.iter().flat_map(|log| &log.readers).all(|one| one.position.is_some())
+        });
+    }
+
+    fn pass(&mut self, steps: u64) {
+        (0..steps).for_each(|_| self.step());
+    }
+
     fn calm_down(&mut self) {
+        self.network.has_faults = false;
         self.worlds.iter_mut().for_each(World::calm_down);
     }
 
     fn settle(&mut self) {
         self.step_until(|fleet| fleet.publishes.is_empty());
-        (0..SETTLING_STEPS).for_each(|_| self.step());
+        self.pass(SETTLING_STEPS);
     }
 
+    #[track_caller]
     fn step_until(&mut self, is_done: impl Fn(&Fleet) -> bool) {
         for _ in 0..WAITING_STEPS_MAX {
             if is_done(self) {
@@ -148,14 +194,15 @@ impl Fleet {
         panic!("the cells make no progress");
     }
 
-    fn disturb(&mut self) {
+    /// Backends call only these cells.
+    fn disturb(&mut self, cells: &[usize]) {
         if self.chance.one_in(250) {
             self.network.cut(&self.worlds, &mut self.chance);
         }
         if self.publishes.len() < PUBLISHERS && self.chance.one_in(3) {
-            let choices = if self.chance.one_in(2) { 2 } else { GROUPS.len() };
+            let choices = if self.chance.one_in(2) { 2 } else { INBOX };
             let log = self.chance.below(choices as u64) as usize;
-            let cell = self.chance.below(self.worlds.len() as u64) as usize;
+            let cell = self.chance.pick(cells).expect("there are cells");
             let is_idle = self.publishes.iter().all(|(_, attempt)| attempt.log != log);
             let is_last = log >= 2 && is_idle && self.chance.one_in(4);
             self.publish(log, cell, is_last);
@@ -163,9 +210,17 @@ impl Fleet {
     }
 
     fn step(&mut self) {
-        self.worlds.iter_mut().for_each(World::step_nodes);
+        for (cell, world) in self.worlds.iter_mut().enumerate() {
+            if self.network.stopped.contains(&cell) {
+                world.now += STEP
+            } else {
+                world.step_nodes()
+            }
+        }
+        self.reads.retain(|read| !self.network.stopped.contains(&read.cell));
         self.network.turn(&mut self.worlds, &mut self.chance);
         let now = self.worlds[0].now;
+        self.members.iter_mut().for_each(|member| member.read(self.worlds[0].start + now));
         for log in &mut self.logs {
             let id = partition_of(log.topic.id());
             let mut assignments = self.worlds.iter().map(|world| world.truth.assignment(id));
@@ -212,23 +267,28 @@ impl Fleet {
     }
 
     fn attempt(&mut self, log: usize, cell: usize, number: usize) {
+        let message = &mut self.logs[log].messages[number];
+        message.cells.insert(cell);
+        let post = Post {
+            idempotency_key: Some(IdempotencyKey::new("writer", &number.to_string())),
+            is_last: message.is_last,
+            ..Post::new(Message::text(format!("{number:200}")))
+        };
+        let attempt = self.send(log, cell, self.logs[log].topic.clone(), post);
+        self.publishes.push((number, attempt));
+    }
+
+    fn send(&mut self, log: usize, cell: usize, topic: Topic, post: Post) -> Attempt<Total> {
         let world = &self.worlds[cell];
         let mut attempt = Attempt { log, cell, until: world.now, outcome: Arc::default() };
-        let Log { topic, messages, .. } = &mut self.logs[log];
-        messages[number].cells.insert(cell);
         if let Some(node) = ready_node(world, &mut self.chance) {
-            let post = Post {
-                idempotency_key: Some(IdempotencyKey::new("writer", &number.to_string())),
-                is_last: messages[number].is_last,
-                ..Post::new(Message::text(format!("{number:200}")))
-            };
-            let mut request = AudienceRequest::new(topic.clone(), Command::Post(post));
+            let mut request = AudienceRequest::new(topic, Command::Post(post));
             attempt.until += TIMEOUT;
             let deadline = world.start + attempt.until;
             let on_own = node.forwarding.forward(&mut request, deadline, None, attempt.then());
             node.publisher.send(request, deadline, None, on_own);
         }
-        self.publishes.push((number, attempt));
+        attempt
     }
 
     fn on_published(&mut self, number: usize, attempt: &Attempt<Total>) {

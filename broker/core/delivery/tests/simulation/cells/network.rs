@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use posthorn_delivery::cells::links::{CellCall, CellEvent, CellLinks, CellRequest, StageCall};
 use posthorn_delivery::host::BoxThen;
 use posthorn_delivery::request::Total;
@@ -13,6 +13,7 @@ use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::topic::Topic;
 
 use crate::cells::API;
+use crate::cells::settings::Settings;
 use crate::chance::Chance;
 use crate::host::Delivery;
 use crate::world::World;
@@ -24,11 +25,21 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Network {
+    pub(super) has_faults: bool,
+    /// The cells that have stopped for good.
+    pub(super) stopped: BTreeSet<usize>,
+    /// The steps of catch-ups that went to a cell whose stage does not span cells.
+    pub(super) futile_steps: usize,
+    settings: Vec<Arc<Mutex<Settings>>>,
+    owing: Owing,
     sent: Arc<Mutex<Vec<Flight>>>,
     flights: Vec<Flight>,
     /// Until when a machine, by cell and index, cannot reach a cell.
     cuts: BTreeMap<(usize, usize, usize), Duration>,
 }
+
+/// Whether each process, by cell and life, has reported that it owes histories.
+type Owing = Arc<Mutex<BTreeMap<(usize, u64), bool>>>;
 
 #[derive(Clone, Copy)]
 struct Sender {
@@ -49,11 +60,41 @@ struct Flight {
 
 struct Links {
     own: Sender,
-    cells: usize,
+    settings: Arc<Mutex<Settings>>,
+    owing: Owing,
     sent: Arc<Mutex<Vec<Flight>>>,
 }
 
 impl Network {
+    pub(super) fn add(&mut self, own: CellId) {
+        self.settings.push(Arc::new(Mutex::new(Settings { own, ..Settings::default() })));
+    }
+
+    pub(super) fn settings(&self, cell: usize) -> MutexGuard<'_, Settings> {
+        self.settings[cell].lock()
+    }
+
+    pub(super) fn link(&self, one: usize, other: usize) {
+        for (from, to) in [(one, other), (other, one)] {
+            let number = self.settings(to).own;
+            self.settings(from).retired.remove(&number);
+            self.settings(from).linked.insert(number, to);
+        }
+    }
+
+    pub(super) fn retire(&self, cell: usize, old: usize) {
+        let number = self.settings(old).own;
+        let mut settings = self.settings(cell);
+        if settings.linked.remove(&number).is_some() {
+            settings.retired.insert(number);
+        }
+    }
+
+    pub(super) fn owes(&self, cell: usize, world: &World) -> bool {
+        let mut processes = world.machines.iter().flat_map(|machine| &machine.process);
+        processes.any(|process| self.owing.lock().get(&(cell, process.life)) == Some(&true))
+    }
+
     /// Cuts the link of one machine, one direction between two cells, or both.
     pub(super) fn cut(&mut self, worlds: &[World], chance: &mut Chance) {
         let [from, to] = [(); 2].map(|()| chance.below(worlds.len() as u64) as usize);
@@ -69,7 +110,7 @@ impl Network {
 
     pub(super) fn turn(&mut self, worlds: &mut [World], chance: &mut Chance) {
         let now = worlds[0].now;
-        let is_calm = worlds[0].calm;
+        let is_calm = !self.has_faults;
         self.connect(worlds);
         self.cuts.retain(|_, until| now < *until && !is_calm);
         for mut flight in self.sent.lock().drain(..) {
@@ -82,9 +123,14 @@ impl Network {
         }
         for mut flight in std::mem::take(&mut self.flights) {
             let Sender { cell, index, life } = flight.from;
-            let is_cut = self.cuts.contains_key(&(cell, index, flight.to));
+            let has_stopped = self.stopped.contains(&cell) || self.stopped.contains(&flight.to);
+            let is_cut = has_stopped || self.cuts.contains_key(&(cell, index, flight.to));
             let has_arrived = flight.arrivals.extract_if(.., |at| *at <= now).count() > 0;
             if has_arrived && !is_cut {
+                let is_step =
+                    matches!(flight.call.request, CellRequest::Stage(StageCall::Exchange { .. }));
+                let spans = self.settings(flight.to).news.spans(&flight.call.topic);
+                self.futile_steps += usize::from(is_step && !spans);
                 flight.perform(&worlds[flight.to], chance);
             }
             let answer = flight.answer.lock().take_if(|_| !is_cut && chance.one_in(3));
@@ -102,8 +148,12 @@ impl Network {
         for (cell, world) in worlds.iter().enumerate() {
             for process in world.machines.iter().flat_map(|machine| &machine.process) {
                 let own = Sender { cell, index: process.node.0 as usize, life: process.life };
-                let links = Links { own, cells: worlds.len(), sent: self.sent.clone() };
+                let settings = self.settings[cell].clone();
+                let links =
+                    Links { own, settings, owing: self.owing.clone(), sent: self.sent.clone() };
                 process.delivery.cells.connect(Arc::new(links));
+                let news = self.settings(cell).news;
+                news.load(process);
             }
         }
     }
@@ -146,11 +196,15 @@ pub(super) fn ready_node(world: &World, chance: &mut Chance) -> Option<Arc<Deliv
 
 impl CellLinks for Links {
     fn own(&self) -> CellId {
-        CellId::new(self.own.cell as u32).expect("there are few")
+        self.settings.lock().own
     }
 
     fn linked(&self) -> Vec<CellId> {
-        (0..self.cells as u32).filter_map(CellId::new).filter(|cell| *cell != self.own()).collect()
+        self.settings.lock().linked.keys().copied().collect()
+    }
+
+    fn retired(&self) -> Vec<CellId> {
+        self.settings.lock().retired.iter().copied().collect()
     }
 
     fn spanning_apis(&self) -> BTreeSet<Arc<str>> {
@@ -158,13 +212,15 @@ impl CellLinks for Links {
     }
 
     fn spans(&self, topic: &Topic) -> bool {
-        *topic.api == *API
+        self.settings.lock().news.spans(topic)
     }
 
     fn send(&self, cell: CellId, call: &CellCall, then: BoxThen<Total>) {
+        let to = self.settings.lock().linked.get(&cell).copied();
+        let Some(to) = to else { return then(Err(DeliverError::Gone)) };
         self.sent.lock().push(Flight {
             from: self.own,
-            to: cell.number() as usize,
+            to,
             call: call.clone(),
             arrivals: Vec::new(),
             given_up_at: Duration::ZERO,
@@ -181,4 +237,8 @@ impl CellLinks for Links {
     fn withdraw(&self, _: CellId, _: &Arc<str>) {}
 
     fn on_event(&self, _: CellId, _: &Arc<str>, _: CellEvent) {}
+
+    fn on_owed(&self, histories: &BTreeMap<CellId, usize>) {
+        self.owing.lock().insert((self.own.cell, self.own.life), !histories.is_empty());
+    }
 }

@@ -1,0 +1,98 @@
+//! An operator adds a history and takes it back, one cell at a time, while backends publish.
+//!
+//! * No client gets a message twice.
+//! * A message that a cell has forwarded reaches every client, unless a rollback has taken the
+//!   stage out of the cells.
+//! * A client that comes later gets no reset for the gaps that this leaves.
+
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection::recent::IdempotencyKey;
+use posthorn_types::message::post::Post;
+
+use crate::cells::member::Member;
+use crate::cells::settings::{NEWS, News, topic_of};
+use crate::cells::{Fleet, SETTLING_STEPS};
+
+impl Fleet {
+    /// `without` is the stage before it has the history.
+    pub(super) fn roll_out_rules(&mut self, without: News) {
+        self.join_all();
+        for cell in self.running() {
+            self.network.settings(cell).news = without;
+        }
+        let mut count = 0;
+        for news in [News::Kept, without, News::Kept] {
+            let forwarded = self.roll_out(news, &mut count);
+            if news == News::InOneCell {
+                continue;
+            }
+            for (cell, member) in self.members.iter().enumerate() {
+                let lacked = forwarded.iter().find(|number| !member.got.contains(number));
+                assert_eq!(
+                    lacked, None,
+                    "{without:?} to {news:?}: cell {cell} has {:?}",
+                    member.got
+                );
+            }
+        }
+        self.members.drain(..).for_each(Member::leave);
+        self.join_all();
+        for member in self.members.drain(..) {
+            assert_eq!(member.resets, 0, "a client without a position has got a reset");
+            assert_eq!(member.got.last(), Some(&count), "a new client lacks the newest message");
+            member.leave();
+        }
+    }
+
+    fn join_all(&mut self) {
+        let members = self.worlds.iter().map(|world| Member::join(world, NEWS, &mut self.chance));
+        self.members = members.collect();
+        self.pass(SETTLING_STEPS / 4);
+    }
+
+    /// Returns the messages that were published in a stage that spans cells.
+    fn roll_out(&mut self, news: News, count: &mut usize) -> Vec<usize> {
+        let mut forwarded = Vec::new();
+        let cells = self.running();
+        for &changed in &cells {
+            self.network.settings(changed).news = news;
+            for turn in 0..2 + self.chance.below(4) as usize {
+                self.step();
+                let cell = (changed + turn) % cells.len();
+                if self.network.settings(cell).news != News::InOneCell {
+                    *count += 1;
+                    forwarded.push(*count);
+                    self.publish_news(cell, *count);
+                }
+                // A repetition has no stamp.
+                if news == News::Kept && turn == 0 {
+                    self.publish_news(cell, *count);
+                }
+            }
+            if news == News::Kept && changed == 0 {
+                self.network.futile_steps = 0;
+                self.pass(SETTLING_STEPS / 2);
+                assert_eq!(self.network.futile_steps, 0, "a cell without the history gets copies");
+            }
+        }
+        self.pass(SETTLING_STEPS * 3 / 4);
+        if news == News::Kept {
+            *count += 1;
+            self.publish_news(0, *count);
+        }
+        forwarded
+    }
+
+    fn publish_news(&mut self, cell: usize, number: usize) {
+        let idempotency_key = Some(IdempotencyKey::new("editor", &number.to_string()));
+        let post = Post { idempotency_key, ..Post::new(Message::text(number.to_string())) };
+        let attempt = self.send(0, cell, topic_of(NEWS), post);
+        self.step_until(|fleet| attempt.has_ended(fleet.worlds[0].now));
+        let outcome =
+            attempt.outcome.lock().take().map(|total| total.map(|sum| sum.absent_cells()));
+        if self.is_shown {
+            println!("{:?} news: {number} in cell {cell}: {outcome:?}", self.worlds[0].now);
+        }
+        assert!(matches!(outcome, Some(Ok(_))), "a rollout has failed a publish: {outcome:?}");
+    }
+}

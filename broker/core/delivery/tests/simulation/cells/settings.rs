@@ -1,0 +1,63 @@
+//! The settings of a cell, which an operator changes while it runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use posthorn_types::ids::CellId;
+use posthorn_types::message::history::{Retention, Rule};
+use posthorn_types::message::topic::{Audience, Topic};
+
+use crate::cells::{API, GROUPS};
+use crate::endings::shared_rules;
+use crate::process::Process;
+
+/// A group with a stage of its own, whose definition changes.
+pub(super) const NEWS: &str = "news";
+
+#[derive(Default)]
+pub(super) struct Settings {
+    pub(super) own: CellId,
+    /// The index of each listed cell's world.
+    pub(super) linked: BTreeMap<CellId, usize>,
+    pub(super) retired: BTreeSet<CellId>,
+    pub(super) news: News,
+}
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum News {
+    #[default]
+    InOneCell,
+    InAllCells,
+    /// It spans cells, and has a history.
+    Kept,
+}
+
+impl News {
+    pub(super) fn spans(self, topic: &Topic) -> bool {
+        *topic.api == *API && (*topic.stage != *NEWS || self != News::InOneCell)
+    }
+
+    /// Reloads a process that has other settings.
+    pub(super) fn load(self, process: &Process) {
+        if process.state.lock().news == Some(self) {
+            return;
+        }
+        let topics = GROUPS.into_iter().chain([NEWS]).map(topic_of);
+        let own = topics.filter_map(|topic| rule(&topic, || Some(self)).map(|rule| (topic, rule)));
+        let all = own.chain(shared_rules(process.state.lock().has_orders));
+        process.delivery.rules.retain_of_cells(|topic| self.spans(topic));
+        process.delivery.rules.set_own(all, |_| false, || process.state.lock().news = Some(self));
+    }
+}
+
+pub(crate) fn rule(topic: &Topic, news: impl FnOnce() -> Option<News>) -> Option<Rule> {
+    let is_short = matches!(&topic.audience, Audience::Group(name) if **name == *"short");
+    let messages_max = if is_short { 6 } else { 100_000 };
+    let retention = Retention { age_max_s: 1000, messages_max, bytes_max: 1 << 20, keys_max: 0 };
+    let is_kept = *topic.api == *API && (*topic.stage != *NEWS || news() == Some(News::Kept));
+    is_kept.then_some(Rule { retention, replay: 0 })
+}
+
+pub(super) fn topic_of(group: &str) -> Topic {
+    let stage = if group == NEWS { NEWS } else { "stage" };
+    Topic { api: API.into(), stage: stage.into(), audience: Audience::Group(group.into()) }
+}
