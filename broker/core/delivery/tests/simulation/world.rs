@@ -225,6 +225,12 @@ impl World {
         self.assert_linked();
         self.assert_slow_standbys_stay();
         self.crash_at_last_message();
+        // After the commit of a swap, no node has the connection for a moment.
+        for _ in 0..STEPS {
+            if self.relays.values().any(Relay::is_swapping) {
+                self.step();
+            }
+        }
         self.assert_settled();
         self.assert_events_answered();
         self.assert_removals_told();
