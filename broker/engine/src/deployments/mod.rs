@@ -17,7 +17,7 @@ use posthorn_cluster::deployments::rollout::{Rollout, Step};
 use posthorn_cluster::deployments::{
     Change, Deployments, Precedence, Rejection, Source, StoredDocument,
 };
-use posthorn_cluster::directory::{Command, Directory, VERSION_6};
+use posthorn_cluster::directory::{Command, Directory, VERSION_6, VERSION_7};
 use posthorn_config::Config;
 use posthorn_config::definitions::digest_of;
 use posthorn_config::deployed::{Document, Review, lines_of};
@@ -193,7 +193,10 @@ impl Call<'_> {
     async fn deploy(&mut self, order: &Order) -> Result<Deployed, DeployError> {
         let (all, expected) = self.begin(&order.api, order.expected).await?;
         let mut rollout = Rollout::new(order.api.clone(), expected, order.deploy.clone());
-        rollout.set_precedence(Some(precedence_of(order, &self.deployer.serving().config())));
+        // A replica of an earlier version would drop it, and the nodes would disagree.
+        if self.deployer.consensus.replica().read(Directory::version) >= VERSION_7 {
+            rollout.set_precedence(precedence_of(order, &self.deployer.serving().config()));
+        }
         let request = RolloutRequest {
             api: order.api.to_string(),
             is_dry_run: order.is_dry_run,
@@ -329,10 +332,6 @@ impl Call<'_> {
                 return Err(DeployError::Invalid(
                     answer.errors.into_iter().map(|line| line + &place).collect(),
                 ));
-            }
-            // Otherwise only some replicas would have it, and the nodes would disagree.
-            if !answer.stores_precedence {
-                rollout.set_precedence(None);
             }
             warnings = answer.warnings;
             rollout.on_confirmed(run);

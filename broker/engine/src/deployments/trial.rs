@@ -36,7 +36,6 @@ impl Trial {
         let mut answer = RolloutAnswer {
             is_done: true,
             is_hidden: self.config.has_file_for(&self.request.api),
-            stores_precedence: true,
             ..RolloutAnswer::default()
         };
         match self.compile() {

@@ -42,7 +42,7 @@ pub struct DeployedApi {
     pub receipts: VecDeque<Receipt>,
     /// Each request that was applied after this revision has its receipt.
     pub receipts_after: u64,
-    /// `None` if a node of release 0.7.0 has taken part in its latest deployment.
+    /// `None` if its latest deployment began before protocol version 7.
     pub precedence: Option<Precedence>,
 }
 

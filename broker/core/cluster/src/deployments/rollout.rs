@@ -55,9 +55,9 @@ impl Rollout {
     }
 
     /// Sets what the change records. Call it before the first proposal.
-    pub fn set_precedence(&mut self, precedence: Option<Precedence>) {
+    pub fn set_precedence(&mut self, precedence: Precedence) {
         debug_assert!(!self.has_proposed, "two proposals of one call differ");
-        self.change.precedence = precedence;
+        self.change.precedence = Some(precedence);
     }
 
     /// Pass a barrier before each step.
