@@ -77,6 +77,7 @@ function apis(http, grpc) {
     cloud: api((kind) => ({ integration_type: 'CLOUD_EVENT', integration_uri: `${http}/${kind}/{hub}/{event}` })),
     grpc: api(() => ({ integration_type: 'GRPC', integration_uri: grpc })),
     proxy: api(event, { integrations: { message: { integration_type: 'HTTP_PROXY', integration_uri: `${http}/message` } } }),
+    refusing: api(event, { integrations: { mayJoin: { integration_type: 'MOCK', mock_response: { body: '{"allow":false}' } } } }),
     mapped: api(event, mappings(http)),
     login: guarded(event, 'JWT', { authorizer_type: 'JWT', identity_source, jwt_configuration: jwt, groups_claim: 'teams' }),
     asking: guarded(event, 'CUSTOM', { authorizer_type: 'REQUEST', identity_source, authorizer_uri: `${http}/authorizer` }),

@@ -225,7 +225,7 @@ pub(super) fn interpret(
     let route = stage.routes.connect().filter(|_| (200..300).contains(&answer.status));
     let slips = match route {
         Some(Route { integration, .. }) if integration.is_webhook() => {
-            Slips::of_webhook(&answer, integration, &credentials)
+            Slips::of_webhook(&answer, &credentials)
         }
         Some(Route { integration, .. }) => Slips::of_connect(&answer, integration, &credentials),
         None => Slips::default(),

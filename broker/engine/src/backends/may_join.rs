@@ -134,7 +134,7 @@ impl ConsentRequest {
         if !(200..300).contains(&answer.status) {
             return Ok(());
         }
-        let slips = Slips::of_consent(answer, &self.route.integration, self.has_presence);
+        let slips = Slips::of_consent(answer, self.has_presence);
         for warning in slips.into_warnings(self.stage.legacy).map_err(CallError::BadAnswer)? {
             self.stage.warn(&self.handle.info, RouteKey::MAY_JOIN, &warning);
         }

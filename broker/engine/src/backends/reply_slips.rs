@@ -50,7 +50,11 @@ impl Slips {
         from: &Integration,
         credentials: &Credentials<'_>,
     ) -> Slips {
-        let mut slips = Slips::of_body(answer, from);
+        let mut slips = Slips::of_body(answer);
+        // API Gateway reads only their status.
+        if from.is_function() || from.is_mock() {
+            slips.warnings.extend(slips.error.take());
+        }
         for header in misspelled_headers(answer, &[&WITH_NAMES[..], &HISTORY[..]].concat()) {
             slips.add_misspelled(&header, credentials.would_outlast(&header));
         }
@@ -62,20 +66,16 @@ impl Slips {
     }
 
     /// Such a backend replies with the members of its body, instead of headers.
-    pub(super) fn of_webhook(
-        answer: &Answer,
-        from: &Integration,
-        credentials: &Credentials<'_>,
-    ) -> Slips {
-        let mut slips = Slips::of_body(answer, from);
+    pub(super) fn of_webhook(answer: &Answer, credentials: &Credentials<'_>) -> Slips {
+        let mut slips = Slips::of_body(answer);
         for member in json_of(answer).into_iter().flat_map(misspelled_members) {
             slips.add_misspelled(&member, credentials.would_outlast(&member));
         }
         slips
     }
 
-    pub(super) fn of_consent(answer: &Answer, from: &Integration, has_presence: bool) -> Slips {
-        let mut slips = Slips::of_body(answer, from);
+    pub(super) fn of_consent(answer: &Answer, has_presence: bool) -> Slips {
+        let mut slips = Slips::of_body(answer);
         for header in misspelled_headers(answer, &CONSENT) {
             // The default role might show more.
             slips.add_misspelled(&header, has_presence && header.meant == PRESENCE);
@@ -97,7 +97,7 @@ impl Slips {
         Ok(warnings)
     }
 
-    fn of_body(answer: &Answer, from: &Integration) -> Slips {
+    fn of_body(answer: &Answer) -> Slips {
         if !json_of(answer).is_some_and(is_refusal) {
             return Slips::default();
         }
@@ -105,8 +105,8 @@ impl Slips {
         let text = format!(
             "the body refuses the client, but the status is {status}: reply with the status 403"
         );
-        // A function and an API's definition choose the status themselves.
-        if answer.is_mapped || from.is_function() || from.is_mock() {
+        // The API's definition has chosen this status.
+        if answer.is_mapped {
             return Slips { error: None, warnings: vec![text] };
         }
         Slips { error: Some(text), warnings: Vec::new() }

@@ -13,7 +13,9 @@ use posthorn_proto::v1::{Failure, FailureReason, ListFailuresRequest};
 use serde_json::{Value, json};
 
 use self::Expected::{Rejected, Used, Warned};
-use self::Input::{Connect, ConnectWithRoles, Frame, Function, LastFrame, MayJoin, Query, Webhook};
+use self::Input::{
+    Connect, ConnectWithRoles, Frame, Function, FunctionMayJoin, LastFrame, MayJoin, Query, Webhook,
+};
 use super::harness::{about, event, to_group};
 
 /// The inputs that are replies have lines with headers, an empty line, and a body. Their status is 200.
@@ -32,6 +34,8 @@ enum Input {
     Webhook(&'static str),
     /// The result of a Lambda function for `$connect`.
     Function(&'static str),
+    /// The result of a Lambda function for `$mayJoin`.
+    FunctionMayJoin(&'static str),
     /// A group, and the reply for a join of it.
     MayJoin(&'static str, &'static str),
 }
@@ -154,6 +158,8 @@ const CASES: &[(Input, Expected)] = &[
     (MayJoin("a", "Posthorn-Role: webpubsub.sendToGroup"), Warned("no effect")),
     (MayJoin("a", "\n\nfalse"), Rejected("the body refuses")),
     (MayJoin("a", "\n\n{\"allowed\":false}"), Rejected("the body refuses")),
+    (FunctionMayJoin(r#"{"statusCode":200,"body":"{\"allow\":true}"}"#), Used),
+    (FunctionMayJoin(r#"{"statusCode":200,"body":"{\"allow\":false}"}"#), Rejected("the body refuses")),
 ];
 
 const APIS: &str = "
@@ -170,7 +176,7 @@ apis:
     integrations: { backend: { integration_type: CLOUD_EVENT, integration_uri: 'URL/' } }
     stages: { two: {} }
   function:
-    routes: { $connect: { target: integrations/backend } }
+    routes: { $connect: { target: integrations/backend }, $mayJoin: { target: integrations/backend } }
     integrations: { backend: { integration_type: AWS_PROXY, integration_uri: connect } }
     stages: { three: {} }
 ";
@@ -296,6 +302,12 @@ impl World {
             ConnectWithRoles(reply) => self.is_refused("http", &ann(), reply).await,
             Webhook(body) => self.is_refused("webhook", &ann(), &format!("\n\n{body}")).await,
             Function(body) => self.is_refused("function", &ann(), &format!("\n\n{body}")).await,
+            FunctionMayJoin(body) => {
+                self.reply_with("\n\n{\"statusCode\":200}");
+                let mut client = self.connect("function", &json!({})).await.unwrap();
+                self.reply_with(&format!("\n\n{body}"));
+                client.ask(about("joinGroup", "a")).await != "ok"
+            }
             MayJoin(group, reply) => {
                 let mut client = self.connect("http", &json!({})).await.unwrap();
                 self.reply_with(reply);

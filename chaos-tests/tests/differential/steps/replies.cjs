@@ -48,6 +48,10 @@ async function joins(run) {
     const sent = await client.ask({ type: 'sendToGroup', group: 'room', ackId: 2, data: 1 });
     return { joined, sent, membership: await client.membership() };
   });
+  await run.step('mayJoin/refusing-mock', async () => {
+    const client = await run.client('hub', { api: 'refusing' });
+    return client.ask({ type: 'joinGroup', group: 'room', ackId: 1 });
+  });
 }
 
 module.exports = async (run) => {
