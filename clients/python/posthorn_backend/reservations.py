@@ -6,10 +6,12 @@ the task that made it. Then the program has chosen the order.
 """
 
 import asyncio
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import cache
 from weakref import WeakValueDictionary
 
 from .messages import Json
@@ -47,6 +49,7 @@ class Reservation:
         is_direct = self._maker is _current_task()
         for key, request in self._changes:
             if int(request["version"]) < max(key.chosen, key.ended if is_direct else 0):
+                _warn_once()
                 request.update(self._versions.number(request | {"version": None}))
                 # The changes that start next must still follow this one.
                 key.chosen = int(request["version"])
@@ -68,6 +71,15 @@ class ReservedKeys:
     def add(self, name: tuple[str | None, str, str], request: Json) -> None:
         if (changes := _changes.get(None)) is not None:
             changes.append((self._keys.setdefault(name, _Key()), request))
+
+
+@cache
+def _warn_once() -> None:
+    # `warnings.warn` would fail the call in a program that turns warnings into errors.
+    logging.getLogger("posthorn_backend").warning(
+        "an update of a key overwrites one that was created later, because it has started after that one ended: "
+        "set POSTHORN_LEGACY=eager_calls if the update that was created last must win"
+    )
 
 
 def _current_task() -> object:

@@ -8,6 +8,7 @@ import pytest
 
 from posthorn_backend import AsyncClient, Audience, Handler, Publish, group, user
 from posthorn_backend.policy import Failure, outcome_of
+from posthorn_backend.reservations import _warn_once
 from posthorn_backend.testing import Cluster
 
 
@@ -38,6 +39,29 @@ def test_a_change_that_is_awaited_after_a_later_one(cluster, monkeypatch, in_tas
 
     monkeypatch.setenv("POSTHORN_LEGACY", legacy)
     assert values_after(cluster, program) == expected
+
+
+@pytest.mark.parametrize(
+    ("legacy", "step", "value", "warnings"),
+    [("", -1, 0, 1), ("", 1, 2, 0), ("eager_calls", -1, 2, 0), ("lazy_calls", -1, 0, 0)],
+)
+def test_one_warning_names_the_setting_if_the_two_orders_differ(
+    cluster: Cluster,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    legacy: str,
+    step: int,
+    value: int,
+    warnings: int,
+) -> None:
+    async def program(broker: AsyncClient, board: Audience) -> None:
+        for call in [broker.set_value(board, "price", price) for price in range(3)][::step]:
+            await call
+
+    _warn_once.cache_clear()
+    monkeypatch.setenv("POSTHORN_LEGACY", legacy)
+    assert values_after(cluster, program) == {"price": value}
+    assert caplog.text.count("POSTHORN_LEGACY=eager_calls") == warnings
 
 
 def test_a_delayed_batch_wins_only_over_changes_that_have_ended(cluster):
