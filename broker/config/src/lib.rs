@@ -479,6 +479,7 @@ fn warn_of_principals(
             || grants.all().any(|grant| permission.is_for_some_of(&grant.apis))
     };
     principals::warn_of_ineffective(written, is_for_a_stage, listener, findings);
+    principals::warn_of_wide_hub_keys(written, apis, findings);
 }
 
 fn warn_of_hubs(files: &[ApiFile], principals: &PrincipalSettings, findings: &Findings) {

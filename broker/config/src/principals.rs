@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
-use posthorn_auth::principal::{AccessKey, Permission, Principal, Principals, Proofs};
+use posthorn_auth::principal::{AccessKey, Permission, Principal, Principals, Proofs, Verb};
 use posthorn_auth::throttle::Throttle;
 use posthorn_session::encodings::web_pubsub::client_token::AccessKey as SigningKey;
 use posthorn_types::hash::{NotASha256, Sha256};
@@ -14,6 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::api::{Api, ClientKind};
 use crate::blanks::Blank;
 use crate::error::{Fault, parse_all};
 use crate::fence::Fence;
@@ -210,11 +211,50 @@ pub(super) fn warn_of_ineffective(
     }
 }
 
+/// Warns of permissions that open the REST API of a stage's hub to an access key, although the stage asks for no hub.
+pub(super) fn warn_of_wide_hub_keys(
+    written: &BTreeMap<Arc<str>, RawPrincipal>,
+    apis: &[Arc<Api>],
+    findings: &Scope<'_>,
+) {
+    for (name, principal) in written.iter().filter(|(_, own)| !own.hub_keys.is_empty()) {
+        for (index, text) in principal.permissions.iter().enumerate() {
+            if let Some(hub) = apis.iter().find_map(|api| principal.unintended_hub(text, api)) {
+                let rule = format!(
+                    "`{text}` lets the principal's hub_keys call /api/hubs/{hub}, although that stage's `clients` \
+                     do not list `hub`: narrow this permission, or give the keys a principal of their own \
+                     whose permissions name each stage"
+                );
+                findings.warn(Fault::new(format!("{name}.permissions[{index}]"), rule));
+            }
+        }
+    }
+}
+
 impl RawPrincipal {
+    /// The name of the first such hub of an API that this permission opens.
+    fn unintended_hub(&self, text: &str, api: &Api) -> Option<String> {
+        let permission: Permission = text.parse().ok()?;
+        let (name, _) = api.stages_beside_hub().find(|(name, stage)| {
+            let allows = |verb| permission.allows(verb, &api.id, name);
+            // The stage has its own warning about the key's clients.
+            let is_reported = stage.accepts(ClientKind::Hub) && allows(Verb::Connect);
+            let is_chosen =
+                !self.has_other_credentials() && text.starts_with(&format!("{}/{name}/", api.id));
+            let verbs = [Verb::Post, Verb::Get, Verb::Delete, Verb::List, Verb::Group];
+            verbs.into_iter().any(allows) && !is_reported && !is_chosen
+        })?;
+        Some(format!("{}.{name}", api.id))
+    }
+
     fn has_credentials(&self) -> bool {
+        !self.hub_keys.is_empty() || self.has_other_credentials()
+    }
+
+    /// Whether it has any beside its `hub_keys`.
+    fn has_other_credentials(&self) -> bool {
         !(self.token_sha256.is_empty()
             && self.access_keys.is_empty()
-            && self.hub_keys.is_empty()
             && self.json_web_tokens.is_empty()
             && self.certificate_names.is_empty())
     }

@@ -140,6 +140,12 @@ impl Api {
         warnings
     }
 
+    /// The stages that only their full hub name opens to the REST API, and that do not ask for a hub.
+    pub(crate) fn stages_beside_hub(&self) -> impl Iterator<Item = (&Arc<str>, &StageSettings)> {
+        let short = self.hub_stage().map(|(name, _)| name);
+        self.stages.iter().filter(move |(name, stage)| Some(*name) != short && !stage.lists_hub())
+    }
+
     fn ambiguous_hub(&self) -> Option<String> {
         let id = &self.id;
         self.hub_stage().is_none().then(|| {

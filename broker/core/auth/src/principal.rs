@@ -211,7 +211,7 @@ impl Permission {
         }
     }
 
-    fn allows(&self, verb: Verb, api: &str, stage: &str) -> bool {
+    pub fn allows(&self, verb: Verb, api: &str, stage: &str) -> bool {
         self.is_for(verb) && self.is_for_stage(api, stage)
     }
 }

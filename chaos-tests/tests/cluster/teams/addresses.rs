@@ -159,3 +159,17 @@ async fn a_check_warns_of_hubs_that_a_stage_has_or_loses_by_default() {
         assert!(warnings.contains(warning), "{warnings}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_check_names_the_permission_that_opens_a_plain_stage_to_an_access_key() {
+    let chat = api("chat", "hi", "prod: { clients: [plain] }, hub: { clients: [hub] }");
+    let teams = Teams::start(1, "", &[("chat.yaml", &chat)]).await;
+    let path = teams.cluster.config_path(0);
+    let warnings = check(&path).stderr;
+    let warning = "principals.chat.permissions[0]: `chat/*/*` lets the principal's hub_keys call /api/hubs/chat.prod";
+    assert!(warnings.contains(warning), "{warnings}");
+
+    teams.cluster.write_config(0, &teams.cluster.config(0).replace("chat/*/*", "chat/hub/*"));
+    let warnings = check(&path).stderr;
+    assert!(!warnings.contains("/api/hubs"), "{warnings}");
+}
