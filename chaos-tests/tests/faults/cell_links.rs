@@ -8,7 +8,7 @@ use posthorn_chaos::audiences::group;
 use posthorn_chaos::cells::{Cells, Distance, Link, Other, TOKEN, reason_of};
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hub_client::HubClient;
-use posthorn_chaos::{authorized, post};
+use posthorn_chaos::{authorized, eventually, post};
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::publish_request::Payload;
@@ -131,6 +131,34 @@ async fn the_end_of_a_stream_does_not_hide_a_piece_that_is_lost_on_its_way() {
         .await;
     assert_eq!(member.next("message").await["stream"]["error"]["name"], "InternalServerError");
     assert_eq!(member.data().await, "next");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_lease_gives_up_the_calls_of_a_replaced_stream() {
+    let _alone = PROCESSORS.lock().await;
+    let mut cells = Cells::prepare(2, Distance::Near, || Cluster::of(2).voters(1)).await;
+    cells.bring_up(&[1]).await;
+    let mut settings = cells.settings(0);
+    settings.others.insert(1, Other::At(format!("http://{}", cells[1].node(1).at("api"))));
+    cells.configure(0, &settings);
+    cells.bring_up(&[0]).await;
+    cells.await_links().await;
+    let mut slow = HubClient::connect(&cells[1], 1).await;
+    slow.client.stop_reading();
+    let mut awaited = authorized(TOKEN, post(&slow.id, "awaited"));
+    awaited.get_mut().set_wait_for(WaitFor::Answered);
+    awaited.set_timeout(Duration::from_secs(30));
+    let mut grpc = ConnectionServiceClient::new(cells.channel(0, 0));
+    let posted = tokio::spawn(async move { reason_of(&grpc.post_to_connection(awaited).await) });
+
+    cells[1].node(0).pause().await;
+    let is_paused =
+        || async { cells[1].get(1, "/readyz").await.filter(|(status, _)| *status != 200) };
+    eventually("the end of the lease", is_paused).await;
+    assert!(!posted.is_finished(), "the link has no other stream yet");
+    cells.configure(0, &cells.settings(0));
+    let reason = tokio::time::timeout(Duration::from_secs(5), posted).await;
+    assert_eq!(reason.expect("the call ends before its deadline").unwrap(), "OUTCOME_UNKNOWN");
 }
 
 /// Returns once the API has its own link, too.

@@ -1,6 +1,7 @@
 //! `posthorn.cluster.v1.CellService`: reads the streams of other cells, and answers their calls.
 //!
 //! Invariant: a stream that this node ends in order says which calls it has not read, and answers all others.
+//! A node without a lease cannot answer them, so it breaks off a stream that its sender has replaced.
 
 mod barrier;
 mod calls;
@@ -151,6 +152,11 @@ impl Incoming {
         self.performer.authorize()?;
         if message.is_replaced {
             self.performer.replaced.cancel();
+            // The unanswered calls would hold up those on the new stream until their deadlines.
+            if self.gateway.lease().held().is_none() {
+                self.reply(Reply::End).await;
+                return None;
+            }
         }
         let now = Instant::now();
         let clock = now - self.accepted_at;

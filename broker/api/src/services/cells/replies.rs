@@ -25,6 +25,8 @@ pub(super) enum Reply {
     Stopped {
         first_unread: u64,
     },
+    /// Ends the stream without the remaining answers.
+    End,
 }
 
 pub(super) type Answers = BoxStream<'static, Result<CellAnswers, Status>>;
@@ -60,7 +62,11 @@ impl Slot {
 
 /// Puts the replies that are there into one message.
 pub(super) fn in_batches(mut replied: mpsc::Receiver<Reply>, accepted_at: Instant) -> Answers {
+    let mut has_ended = false;
     let batches = stream::poll_fn(move |context| {
+        if has_ended {
+            return Poll::Ready(None);
+        }
         let mut next = ready!(replied.poll_recv(context));
         let clock_us = accepted_at.elapsed().as_micros() as u64;
         let mut batch = next.as_ref().map(|_| CellAnswers { clock_us, ..CellAnswers::default() });
@@ -76,6 +82,7 @@ pub(super) fn in_batches(mut replied: mpsc::Receiver<Reply>, accepted_at: Instan
                 Reply::Pong => batch.pong = true,
                 Reply::Leaving => batch.is_leaving = true,
                 Reply::Stopped { first_unread } => batch.first_unread = Some(first_unread),
+                Reply::End => has_ended = true,
             }
             next = (bytes < BATCH_BYTES).then(|| replied.try_recv().ok()).flatten();
         }
