@@ -211,6 +211,7 @@ async fn a_stage_can_reject_binary_messages() {
     client.send_message(Message::binary(vec![0, 255])).await;
     assert_eq!(client.closed().await, (1003, "Binary is not supported".to_owned()));
     assert_disconnected(&backend, 1003, "Binary is not supported").await;
+    assert_eq!(cluster.metric(0, "posthorn_messages_dropped_total").await, Some(1.0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,6 +20,7 @@ pub struct Dropped {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DropCause {
+    Binary,
     Closed,
     NotOwner,
     Stopping,
@@ -64,6 +65,7 @@ impl Dropped {
         cause: DropCause,
     ) {
         let error = match cause {
+            DropCause::Binary => "the stage refuses binary messages",
             DropCause::Closed => "the connection was closed",
             DropCause::NotOwner => "this node no longer owns the connection",
             DropCause::Stopping => "the node is stopping, and cannot wait for the backend",

@@ -31,7 +31,7 @@ use posthorn_types::trace::TraceContext;
 use tracing::field::display;
 use tracing::info;
 
-use crate::backends::dropped::Dropped;
+use crate::backends::dropped::{DropCause, Dropped};
 use crate::backends::facts::{ClientFacts, next_origin, set_connection_state};
 use crate::backends::gate::OwnerGate;
 use crate::backends::in_flight::{InFlight, Place};
@@ -75,6 +75,7 @@ impl Inbound {
             && stage.is_some_and(|stage| stage.binary_messages == BinaryMessages::Refuse)
         {
             show_received(handle, message, None);
+            self.dropped.report(stage, &handle.info, "", DropCause::Binary);
             handle.close(CloseCause::BinaryRefused);
             return;
         }
