@@ -86,6 +86,7 @@ impl<R> Session<R> {
         }
         self.profile.forget_unanswered();
         self.queues.end(&mut self.profile, out);
+        self.calls.on_connection_ended(out);
     }
 
     /// Accepts no more messages. Those accepted before are still sent. `cause` is that of the Close frame, if one follows.

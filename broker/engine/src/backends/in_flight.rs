@@ -22,6 +22,8 @@ pub struct InFlight {
     pub idempotency_key: Option<Box<str>>,
     /// Set if the client's protocol has its own way to answer.
     pub ticket: Option<Box<dyn Ticket>>,
+    /// A close had taken the client's rights away before the message's turn.
+    pub is_after_close: bool,
     /// The client did not send it.
     pub(super) is_notification: bool,
     /// The charge against the client's limit. `message` may be replaced by a part of it.
@@ -46,7 +48,10 @@ pub struct Place {
 impl InFlight {
     /// The client sent a message.
     pub fn new(handle: &Arc<ConnectionHandle>, message: Message) -> InFlight {
-        handle.with(|session, _| session.calls.begin());
+        let is_after_close = handle.with(|session, _| {
+            session.calls.begin();
+            session.calls.is_closing()
+        });
         let (handle, volume) = (handle.clone(), Volume::of(&message));
         InFlight {
             handle,
@@ -54,6 +59,7 @@ impl InFlight {
             event: None,
             idempotency_key: None,
             ticket: None,
+            is_after_close,
             is_notification: false,
             volume,
         }

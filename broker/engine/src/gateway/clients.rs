@@ -112,6 +112,15 @@ impl Clients {
         self.metrics.edge.messages_received.increment(1);
         let stages = self.stages.load();
         let in_flight = InFlight::new(handle, message);
+        if in_flight.is_after_close && !WebPubSub::is_upkeep(handle, &in_flight.message) {
+            self.inbound.dropped.report(
+                stages.of(&handle.info),
+                &handle.info,
+                "",
+                DropCause::Closed,
+            );
+            return self.hubs.reject(in_flight);
+        }
         match WebPubSub::serves(handle) {
             true => self.hubs.on_message(&stages, in_flight),
             false => self.inbound.dispatch(&stages, in_flight),
@@ -170,9 +179,9 @@ impl Clients {
         drop(handle.attachment.take_recovery_request());
     }
 
-    /// False while a move would end a stream that the client sends.
+    /// False while a move would end a stream that the client sends, or make a close begin again.
     pub fn is_movable(&self, handle: &ConnectionHandle) -> bool {
-        WebPubSub::is_movable(handle)
+        WebPubSub::is_movable(handle) && !handle.read(|session| session.calls.is_closing())
     }
 
     /// Gives a connection whose client has no socket to another node. Returns false if no other node can take it.

@@ -122,6 +122,11 @@ impl WebPubSub {
         }
     }
 
+    /// Answers a dropped message of any kind of client with an error.
+    pub(crate) fn reject(&self, in_flight: InFlight) {
+        self.0.reject(in_flight);
+    }
+
     /// Whether a message only keeps the connection going, so that nobody misses it after the end.
     pub(crate) fn is_upkeep(handle: &ConnectionHandle, message: &Message) -> bool {
         let Some(hub) = hub_of(handle) else { return false };

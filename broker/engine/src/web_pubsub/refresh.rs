@@ -91,6 +91,6 @@ async fn replace(
 }
 
 /// A client that has lost its socket misses the answer, and asks again.
-fn tell(handle: &Arc<ConnectionHandle>, result: Result<Option<u64>, RefreshError>) {
+pub(super) fn tell(handle: &Arc<ConnectionHandle>, result: Result<Option<u64>, RefreshError>) {
     let _ = handle.tell(answer(result));
 }

@@ -12,6 +12,7 @@ use posthorn_delivery::client_joins::ClientJoin;
 use posthorn_delivery::host::Responder;
 use posthorn_delivery::topic_members::StateError;
 use posthorn_routing::stages::{Stage, Stages};
+use posthorn_session::encodings::web_pubsub::downstream::refresh::RefreshError;
 use posthorn_session::encodings::web_pubsub::downstream::{AckError, ServerFrame};
 use posthorn_session::encodings::web_pubsub::upstream::{
     ClientFrame, FrameError, Parsed, Slip, StateRequest, StreamRequest,
@@ -32,7 +33,7 @@ use crate::delivery::{ConnectionHandle, Delivery};
 use crate::web_pubsub::client::{Ack, Hub, hub_of, is_open, may, resume, scoped_key, send_frame};
 use crate::web_pubsub::group_states::GroupStates;
 use crate::web_pubsub::joins::Joins;
-use crate::web_pubsub::refresh::refresh;
+use crate::web_pubsub::refresh::{refresh, tell};
 use crate::web_pubsub::streams::GroupStreams;
 
 pub(super) struct Requests {
@@ -74,6 +75,28 @@ impl Requests {
             };
         }
         self.perform(stages, ack, in_flight, frame);
+    }
+
+    /// Lets the client repeat a request, because it may get its rights back or open a new connection.
+    pub(super) fn reject(&self, in_flight: InFlight) {
+        let handle = &in_flight.handle;
+        let Some(hub) = hub_of(handle) else {
+            let frame = ErrorFrame::InternalServerError(request(None).id);
+            return reply_error(&in_flight, &handle.attachment.metrics.unrouted, frame);
+        };
+        let Ok(parsed) = Parsed::of(hub.subprotocol.encoding(), &in_flight.message) else { return };
+        let Some(mut ack) = Ack::begin(handle, hub, ack_id_of(&parsed.frame)) else { return };
+        match parsed.frame {
+            ClientFrame::Invoke { invocation_id, .. } if !is_open(handle, &invocation_id) => {
+                ack.set_invocation(invocation_id);
+            }
+            ClientFrame::RefreshToken(_) => tell(handle, Err(RefreshError::Unavailable)),
+            ClientFrame::Stream { stream_id, .. } => {
+                return self.streams.refuse(in_flight, &stream_id, AckError::Interrupted);
+            }
+            _ => (),
+        }
+        ack.send(Err(AckError::Interrupted));
     }
 
     fn perform(&self, stages: &Stages, mut ack: Ack, in_flight: InFlight, frame: ClientFrame) {

@@ -2,6 +2,7 @@
 
 mod audiences;
 mod calls;
+mod closes;
 mod histories;
 mod mock_cell;
 mod permissions;

@@ -62,7 +62,7 @@ impl ClientJoin {
         consent: Option<Consent>,
         then: impl Then<Result<(), JoinError>>,
     ) {
-        if handle.is_over() {
+        if handle.read(|session| session.is_over() || session.calls.is_closing()) {
             return then(Err(JoinError::Failed(DeliverError::Gone)));
         }
         let ClientJoin { group, replay } = self;

@@ -6,6 +6,9 @@
 //! A removal or a close first reads the history. A publish succeeds without a silent node, so that node cannot know what it has
 //! missed. The call waits for the read, because afterwards the read could also bring later messages. Before the read,
 //! the history fetches what other cells have accepted. If one cannot be asked, the client is told of a gap.
+//!
+//! A close takes the client's rights away before it waits, and the connection no longer follows its client to other nodes.
+//! If a drain or a takeover moves the connection, the wait ends, so that the close is repeated at the new owner.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +22,8 @@ use crate::history::newest::Newest;
 use crate::host::{BoxThen, Host, Responder};
 use crate::local::handle::Handle;
 use crate::rules::HistoryRules;
-use crate::tally::Tally;
+use crate::settings::REVIEW_INTERVAL;
+use crate::tally::{Once, Tally};
 
 /// How long a removal waits for messages from the history, and a close for a client that has just lost its socket.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -84,6 +88,10 @@ impl<H: Host> Ending<H> {
 
     /// Continues with the newest position of each history, when the change must be made.
     pub(super) fn prepare(self, newest: &Arc<Newest<H>>, then: BoxThen<Vec<Position>>) {
+        let then = match self.kind {
+            Kind::Removal => then,
+            Kind::Close | Kind::FinalClose => self.begin_close(then),
+        };
         let histories = self.histories.clone();
         let deadline = self.handle.host().now() + PULL_MAX;
         let reader = newest.clone();
@@ -96,6 +104,19 @@ impl<H: Host> Ending<H> {
             });
         }
         pulled.finish();
+    }
+
+    /// Continues when the result is called, or earlier if the connection ends at this node.
+    fn begin_close(&self, then: BoxThen<Vec<Position>>) -> BoxThen<Vec<Position>> {
+        let then = Once::new(then);
+        let early = then.share();
+        let on_ended = move |_| early.take().into_iter().for_each(|then| then(Vec::new()));
+        self.handle.with(|session, _| session.calls.begin_close(Box::new(on_ended)));
+        Box::new(move |newest| {
+            if let Some(then) = then.take() {
+                then(newest);
+            }
+        })
     }
 
     fn read(mut self, newest: &Arc<Newest<H>>, then: BoxThen<Vec<Position>>) {
@@ -140,6 +161,17 @@ impl<H: Host> Ending<H> {
             });
         }
     }
+}
+
+/// Returns a client's rights after a close that was not made. A ban keeps them until it is lifted.
+pub(super) fn cancel_close<H: Host>(handle: Arc<Handle<H>>) {
+    if handle.is_over() {
+        return;
+    }
+    if handle.is_banned() {
+        return handle.host().clone().after(REVIEW_INTERVAL, move || cancel_close(handle));
+    }
+    handle.with(|session, _| session.calls.cancel_close());
 }
 
 impl Kind {

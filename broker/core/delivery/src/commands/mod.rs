@@ -154,12 +154,15 @@ impl<H: Host> Commands<H> {
         responder: Responder,
     ) {
         let may_act = self.host.lease_status().may_act() == Some(handle.owner);
-        let Some(change) = command.change().filter(|_| may_act) else {
-            return responder(Err(DeliverError::FENCED));
+        let is_due = may_act && !self.has_succeeded(handle, command);
+        let Some(change) = command.change().filter(|_| is_due) else {
+            if let Some(Change::Close(_)) = command.change() {
+                ending::cancel_close(handle.clone());
+            }
+            return responder(
+                may_act.then_some(CommandResult::Repeated).ok_or(DeliverError::FENCED),
+            );
         };
-        if self.has_succeeded(handle, command) {
-            return responder(Ok(CommandResult::Repeated));
-        }
         handle.with(|session, _| newest.iter().for_each(|newest| session.settle_at(*newest)));
         self.change(handle, change, responder);
     }

@@ -1,4 +1,4 @@
-//! The client's messages that are being handled, and their order.
+//! The client's messages that are being handled, and their order. A close that waits stops new ones.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -25,6 +25,10 @@ struct Waiting<R> {
     places: VecDeque<R>,
     quiet: Vec<R>,
     bucket: Option<TokenBucket>,
+    /// The number of closes that have begun to wait, and were not cancelled.
+    closes: u32,
+    /// These closes need not wait beyond the end of the connection at this node.
+    closers: Vec<R>,
 }
 
 impl<R> Default for Calls<R> {
@@ -51,7 +55,7 @@ impl<R> Calls<R> {
         if let Some(waiting) = self.waiting.as_mut().filter(|_| self.in_flight == 0) {
             out.answer_all(mem::take(&mut waiting.quiet), Ok(()));
             waiting.places = VecDeque::new();
-            self.waiting.take_if(|waiting| waiting.bucket.is_none());
+            self.waiting.take_if(|waiting| waiting.bucket.is_none() && waiting.closes == 0);
         }
     }
 
@@ -81,12 +85,48 @@ impl<R> Calls<R> {
         }
     }
 
+    /// Whether the client has lost its rights to a close. It may only acknowledge, ping and resume.
+    pub fn is_closing(&self) -> bool {
+        self.waiting.as_ref().is_some_and(|waiting| waiting.closes > 0)
+    }
+
+    /// A close waits for the client's last messages. Answers when the connection ends or moves.
+    pub fn begin_close(&mut self, caller: R) {
+        let waiting = self.waiting();
+        waiting.closes += 1;
+        waiting.closers.push(caller);
+    }
+
+    /// A close that has begun will not be made.
+    pub fn cancel_close(&mut self) {
+        debug_assert!(self.is_closing(), "no close has begun");
+        let waiting = self.waiting();
+        waiting.closes -= 1;
+        if waiting.closes == 0 {
+            waiting.closers.clear();
+        }
+    }
+
+    pub(crate) fn on_connection_ended(&mut self, out: &mut Effects<R>) {
+        if let Some(waiting) = &mut self.waiting {
+            out.answer_all(mem::take(&mut waiting.closers), Ok(()));
+        }
+    }
+
     pub fn take_handled(&mut self) -> Option<Volume> {
         Some(mem::take(&mut self.handled)).filter(|handled| handled.messages > 0)
     }
 
     fn waiting(&mut self) -> &mut Waiting<R> {
-        let new = || Box::new(Waiting { places: VecDeque::new(), quiet: Vec::new(), bucket: None });
+        let new = || {
+            Box::new(Waiting {
+                places: VecDeque::new(),
+                quiet: Vec::new(),
+                bucket: None,
+                closes: 0,
+                closers: Vec::new(),
+            })
+        };
         self.waiting.get_or_insert_with(new)
     }
 }
