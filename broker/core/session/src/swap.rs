@@ -57,6 +57,7 @@ impl Terms {
         let written = session.queues.owner()?.written(&session.queues.outbox)?;
         let position = session.queues.outbox.last();
         let is_quiet = session.calls.in_flight() == 0
+            && !session.calls.is_closing()
             && session.queues.close_request.is_none()
             && session.profile.unanswered().is_none_or(Unanswered::is_empty);
         (is_quiet && Terms::of(session)? == *self).then_some(SwapRecord {

@@ -1,6 +1,15 @@
 //! When changes take effect, and when they are answered.
 
+use std::sync::atomic::Ordering;
+
+use posthorn_cluster::bans::{Ban, BanClose, BanKey, NEVER, Subject, Token};
+use posthorn_cluster::directory::{self, BanChange, VERSION_6};
+use posthorn_session::StandbyEvent;
+use posthorn_session::swap::Terms;
+
+use super::client_joins::{ClientJoin, JoinError};
 use super::*;
+use crate::Delivery;
 use crate::tests::*;
 
 #[test]
@@ -31,4 +40,79 @@ fn a_join_of_a_history_fails_if_its_connection_leaves_this_node_without_a_positi
     node.local.end(&handle);
     node.host.pass_ms(0);
     assert_eq!(results.take(), [Some(DeliverError::Gone)]);
+}
+
+#[test]
+fn a_close_that_waits_prevents_joins_and_swaps_and_ends_with_a_takeover() {
+    let node = node(&[HERE, OTHER]);
+    let handle = open_protected(&node, 1).remove(0);
+    let closed = begin_close(&node, &handle);
+    let joined = Results::new();
+    let join = ClientJoin { group: "hall".into(), replay: Replay::default() };
+    join.perform(&node.commands, &handle, None, joined.push());
+    assert_eq!(joined.take(), [Err(JoinError::Failed(DeliverError::Gone))]);
+
+    handle.with(|session, out| {
+        let now = node.host.now();
+        session.resume(now);
+        session.set_relay(Some(OTHER.node));
+        while session.take_work(now, true, usize::MAX, out).is_some() {}
+        assert!(Terms::of(session).unwrap().record(session, false).is_none());
+        session.on_standby(StandbyEvent::Moved, out);
+    });
+    node.local.end(&handle);
+    assert_eq!(closed.take(), [Some(DeliverError::MOVED)]);
+}
+
+#[test]
+fn a_close_that_fails_returns_the_rights_of_a_client_unless_it_is_banned() {
+    for user in ["ann", "eve"] {
+        let node = node(&[HERE]);
+        let handle = open(&node, 1, "room");
+        handle.with(|session, _| session.profile.set_user(user));
+        node.bans.admit(&handle, Token::Absent, &[]).unwrap();
+        block(&node, "eve");
+        let closed = begin_close(&node, &handle);
+        node.host.is_paused.store(true, Ordering::SeqCst);
+        node.host.pass_ms(10_000);
+        assert_eq!(closed.take(), [Some(DeliverError::FENCED)]);
+        assert_eq!(handle.read(|session| session.calls.is_closing()), user == "eve");
+    }
+}
+
+/// The close waits, because the client has lost its socket and lacks a message.
+fn begin_close(
+    node: &Delivery<TestHost>,
+    handle: &Arc<Handle<TestHost>>,
+) -> Results<Option<DeliverError>> {
+    handle.with(|session, out| {
+        session.profile.client_mut().unwrap().is_extended = true;
+        session.suspend(node.host.now(), out);
+    });
+    node.commands.apply(handle, &publish("room", "last").command, Box::new(drop));
+    node.host.confirm_all();
+    let closed = Results::new();
+    let close = Change::Close(CloseFrame { code: 4000, reason: "".into() });
+    node.commands.apply(handle, &Command::Change(close), closed.map(Answered::err));
+    assert!(handle.read(|session| session.calls.is_closing() && !session.is_over()));
+    closed
+}
+
+fn block(node: &Delivery<TestHost>, user: &str) {
+    let subject = Subject::User(user.into());
+    let close = Some(BanClose::new(1, subject.default_frame()));
+    let key = BanKey { api: "api".into(), stage: "stage".into(), subject };
+    let ban = Ban {
+        until_s: NEVER,
+        issued_before_s: 0,
+        made_at_s: 0,
+        made_by: "".into(),
+        note: "".into(),
+        close,
+    };
+    node.host.commit(&directory::Command::Raise { version: VERSION_6 });
+    node.host.commit(&directory::Command::ChangeBans {
+        run: HERE,
+        change: BanChange::Put(key, ban).into(),
+    });
 }
