@@ -21,8 +21,6 @@ pub(super) struct Previous {
     pub(super) owners: BTreeMap<String, PathBuf>,
     /// The files that existed, but were left out.
     pub(super) left_out: BTreeSet<PathBuf>,
-    /// The files whose current version was rejected, also if an earlier version was served.
-    pub(super) rejected: BTreeSet<PathBuf>,
     /// Whether `owners` is complete: the node has served all its files, or has asked the other nodes.
     pub(super) knows_owners: bool,
 }

@@ -176,12 +176,10 @@ impl<'a> Selection<'a> {
     /// The deployment that keeps this name from a file.
     fn deployed_owner(&self, slot: &Slot, name: &str) -> Option<&'a DeployedName> {
         let deployed = self.deployed.get(name.strip_prefix(API_PREFIX)?)?;
-        // The API may be moving from another file of `api_files`, but not to one that has waited for it.
-        let has_waited = self.previous.rejected.contains(&slot.path);
+        // The API may be moving from another file of `api_files`.
         let was_first = self.previous.owners.get(name).is_some_and(|file| {
             let is_of_main = *file == self.slots[0].path;
-            *file == slot.path
-                || self.previous.files.contains_key(file) && !is_of_main && !has_waited
+            *file == slot.path || self.previous.files.contains_key(file) && !is_of_main
         });
         let may_hide = slot.is_main || was_first && !deployed.is_recorded;
         (!may_hide).then_some(deployed)
@@ -324,7 +322,6 @@ impl<'a> Selection<'a> {
             served
                 .owners
                 .extend(self.names(slot).into_iter().map(|name| (name, slot.path.clone())));
-            served.rejected.extend(slot.is_rejected.then(|| slot.path.clone()));
             served.left_out.extend(slot.served.is_none().then(|| slot.path.clone()));
         }
         served.knows_owners = self.previous.knows_owners || served.left_out.is_empty();

@@ -10,7 +10,6 @@ use posthorn_chaos::deployments::{
     Deployer, ask, connect, document, granting, rejected, reply, saying,
 };
 use posthorn_chaos::management::Management;
-use posthorn_chaos::process::Launch;
 use posthorn_proto::v1::{DeployRequest, ListFailuresRequest};
 use serde_json::{Value, json};
 
@@ -81,30 +80,6 @@ async fn a_deployed_id_is_taken_in_every_case_until_the_operator_or_a_removal_fr
 
     deployer.remove("chat", "prod").await.unwrap();
     assert_eq!(ask(&cluster, 0, "/Chat/prod").await, "file");
-}
-
-#[tokio::test]
-async fn a_file_that_hides_a_deployment_of_protocol_6_passes_its_id_to_no_waiting_copy() {
-    let arguments = vec!["--protocol-versions".to_owned(), "1..6".to_owned()];
-    let builder = granting(1, "'*': {}").settings("api_files: [teams]\n");
-    let mut cluster = builder.launch(Launch { arguments, ..Launch::default() }).prepare();
-    let teams = cluster.folder().join("teams");
-    let file = |word: &str| json!({ "apis": { "chat": saying(word) } }).to_string();
-    fs::create_dir(&teams).unwrap();
-    fs::write(teams.join("chat.yaml"), file("file")).unwrap();
-    cluster.bring_up([0]).await;
-    let hidden = DeployRequest { behind_file: true, ..document("chat", &saying("deployed")) };
-    Deployer::at(&cluster, 0).await.send(hidden).await.unwrap();
-
-    fs::write(teams.join("copy.yaml"), file("copy")).unwrap();
-    cluster.node(0).signal(Signal::SIGHUP);
-    cluster.await_metric(0, INVALID, 1.0).await;
-    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "file");
-
-    fs::remove_file(teams.join("chat.yaml")).unwrap();
-    cluster.node(0).signal(Signal::SIGHUP);
-    await_answer(&cluster, 0, "/chat/prod", "deployed").await;
-    await_problems(&cluster, 0, "conflict", &["chat"]).await;
 }
 
 #[tokio::test]
