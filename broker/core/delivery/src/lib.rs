@@ -173,8 +173,7 @@ impl<H: Host> Delivery<H> {
             let flushes = Flushes::new(&host, &peers, &local, &interest, &gate);
             let standbys = Standbys::new(&host, &peers, &local, &flushes, &gate);
             let stranded = Stranded::new(&host, &peers, &local, &flushes);
-            let copies =
-                Copies::new(&host, &local, &interest, &newest, &gate, stranded, find_protocol);
+            let copies = Copies::new(&local, &interest, &newest, &gate, stranded, find_protocol);
             let fail_over = FailOver::new(&host, &peers, &local, &interest, &copies);
             let (finished, closes) =
                 (FinishedCalls::new(&host, &peers, &local), FinalCloses::new(&host, &peers));

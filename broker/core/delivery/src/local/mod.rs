@@ -62,7 +62,7 @@ const BACKGROUND_SHARE: usize = 4;
 
 /// This node's connections, and the state that they share.
 pub struct Local<H: Host> {
-    host: Arc<H>,
+    pub(crate) host: Arc<H>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) registry: Arc<Registry<H>>,
     pub(crate) rules: Arc<HistoryRules<H>>,

@@ -80,7 +80,6 @@ struct State {
 
 impl<H: Host> Copies<H> {
     pub(crate) fn new(
-        host: &Arc<H>,
         local: &Arc<Local<H>>,
         interest: &Arc<Interest<H>>,
         newest: &Arc<Newest<H>>,
@@ -89,7 +88,7 @@ impl<H: Host> Copies<H> {
         find_protocol: FindProtocol,
     ) -> Arc<Self> {
         Arc::new(Copies {
-            host: host.clone(),
+            host: local.host.clone(),
             local: local.clone(),
             interest: interest.clone(),
             newest: newest.clone(),

@@ -212,9 +212,9 @@ impl Fleet {
     fn step(&mut self) {
         for (cell, world) in self.worlds.iter_mut().enumerate() {
             if self.network.stopped.contains(&cell) {
-                world.now += STEP
+                world.now += STEP;
             } else {
-                world.step_nodes()
+                world.step_nodes();
             }
         }
         self.reads.retain(|read| !self.network.stopped.contains(&read.cell));
