@@ -153,7 +153,7 @@ pub fn sequence_ack(number: u64) -> String {
     format!(r#"{{"type":"sequenceAck","sequenceId":{number}}}"#)
 }
 
-async fn open_path(cluster: &Cluster, index: usize, path: &str) -> Result<Client, Refused> {
+pub async fn open_path(cluster: &Cluster, index: usize, path: &str) -> Result<Client, Refused> {
     let url = format!("ws://{}{path}", cluster.node(index).at("edge"));
     // Nodes ignore extensions that they do not know, however long their names are.
     let extension = "x".repeat(2000);

@@ -255,9 +255,9 @@ pub(super) const BUGS: &[Mutant] = &[
         caught_by: Test::File("simulation", "fleets"),
     },
     Mutant {
-        name: "reset-a-client-without-a-position",
+        name: "close-a-new-plain-client-at-a-gap",
         file: "broker/core/session/src/histories/reading.rs",
-        old: "avoids_gaps: follow.position().is_none()",
+        old: "avoids_gaps: self.recipient.encoding.is_none()",
         new: "avoids_gaps: false",
         caught_by: Test::File("simulation", "fleets"),
     },

@@ -3,7 +3,7 @@
 use posthorn_chaos::cells::{Cells, Distance};
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
-use posthorn_chaos::hub_client::HubClient;
+use posthorn_chaos::hub_client::{HubClient, connect_path, open_path};
 use serde_json::{Value, json};
 
 use super::{Answer, Caller, GONE, UNREACHABLE};
@@ -47,6 +47,8 @@ async fn a_history_that_its_cell_has_lost_leaves_a_gap_and_the_earlier_messages(
     scene.cells.bring_up(&[0]).await;
     scene.list(0, true).await;
     scene.publish(0, &["next"]).await;
+    scene.expect(&["old", "reset", "next"]).await;
+    scene.reconnect("history_last=50").await;
     scene.expect(&["old", "reset", "next"]).await;
 
     assert_eq!(scene.stored().await, ["next"]);
@@ -92,10 +94,13 @@ async fn a_client_that_is_closed_while_a_cell_cannot_be_asked_gets_a_reset() {
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_that_arrive_after_the_end_leave_one_gap_and_a_readable_history() {
     let mut scene = Scene::start(2, "log").await;
+    let start = scene.call(1, "ReadHistory", json!({})).await.body["position"].clone();
     scene.miss(&["a", "b"]).await;
     scene.list(1, false).await;
     assert_eq!(scene.call(1, "Publish", json!({ "text": "end", "ends": true })).await.reason, "OK");
     scene.list(0, true).await;
+    scene.expect(&["end", "reset"]).await;
+    scene.reconnect(&format!("history_after={}", start.as_str().unwrap())).await;
     scene.expect(&["end", "reset"]).await;
     assert_eq!(scene.stored().await, ["end"]);
     assert_eq!(scene.call(1, "ReadHistory", json!({})).await.body["hasMore"], false);
@@ -150,6 +155,13 @@ impl Scene {
         let claims = json!({ "sub": "ann", "webpubsub.group": [group] });
         let reader = HubClient::with_claims(&cells[1], 0, &claims).await;
         Scene { cells, group, reader }
+    }
+
+    /// Replaces the reader.
+    async fn reconnect(&mut self, query: &str) {
+        let path = connect_path("dev", &json!({ "webpubsub.group": [self.group] }));
+        let client = open_path(&self.cells[1], 0, &format!("{path}&{query}")).await.unwrap();
+        self.reader = HubClient::new(client).await;
     }
 
     /// Cell 0 stops listing cell 1, and accepts these.

@@ -47,6 +47,9 @@ const BATCH_BYTES_MAX: usize = 256 * 1024;
 /// Limits for the messages that wait for one topic, and for the number of such topics. Clients have their own.
 const WAITING_MAX: usize = 16 * 1024;
 const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Another cell's new rule comes with the next probe. The link limits the messages that wait for it.
+const RULE_WAIT_MAX: Duration = Duration::from_secs(3);
+const RULE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Calls the primaries of histories, at any node.
 pub struct HistoryClient<H: Host> {
@@ -173,15 +176,26 @@ impl<H: Host> HistoryClient<H> {
     }
 
     /// Takes a stamped message of another cell. Outside its history, members would get it again
-    /// from the catch-up. So it is left to that, unless the rule is on its way out of all cells.
+    /// from the catch-up. So it waits for the rule, and is otherwise left to the catch-up.
     pub(crate) fn append_without_rule(
         self: &Arc<Self>,
-        request: &AudienceRequest,
+        request: AudienceRequest,
+        since: Instant,
         deadline: Instant,
         then: impl Then<Total>,
     ) {
-        match self.rules.just_lapsed(&request.topic).filter(|_| self.cells.spans(&request.topic)) {
-            Some(retention) => self.append(request, retention, deadline, None, Box::new(then)),
+        let topic = &request.topic;
+        let now = self.host.now();
+        let retention = self.rules.of(topic).map(|rule| rule.retention);
+        let may_wait = now + RULE_PAUSE < deadline.min(since + RULE_WAIT_MAX);
+        match retention.or_else(|| self.rules.just_lapsed(topic)) {
+            _ if !self.cells.spans(topic) => then(Ok(Reached::default())),
+            Some(retention) => self.append(&request, retention, deadline, None, Box::new(then)),
+            None if may_wait => {
+                let this = self.clone();
+                let retry = move || this.append_without_rule(request, since, deadline, then);
+                self.host.after(RULE_PAUSE, retry);
+            }
             None => then(Ok(Reached::default())),
         }
     }

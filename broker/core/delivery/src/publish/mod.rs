@@ -188,7 +188,9 @@ impl<H: Host> Publisher<H> {
                 self.history.append(&request, rule.retention, deadline, client_of, Box::new(then));
             }
             None if needs_history => then(Err(DeliverError::History(HistoryError::NotKept))),
-            None if is_stamped => self.history.append_without_rule(&request, deadline, then),
+            None if is_stamped => {
+                self.history.append_without_rule(request, self.host.now(), deadline, then);
+            }
             None => self.broadcast(request, deadline, client_of, then),
         }
     }
@@ -457,7 +459,8 @@ impl<H: Host> Publisher<H> {
         if self.host.directory(|all| all.is_over(run)) {
             return add(tally, Reached { is_incomplete: !is_publish, ..Reached::default() });
         }
-        let timeout = deadline.saturating_duration_since(self.host.now());
+        let sent_at = self.host.now();
+        let timeout = deadline.saturating_duration_since(sent_at);
         if lease.serves_without_quorum && lease.is_paused() && is_publish {
             return self.send_without_quorum(run, broadcast, timeout.min(SILENCE_MAX), tally);
         }
@@ -478,8 +481,7 @@ impl<H: Host> Publisher<H> {
                     add(tally, Reached { is_incomplete: !is_publish, ..Reached::default() });
                 }
                 Err(Lost::NotSent | Lost::Unknown) if outlasts => {
-                    let time = this.host.now()..deadline;
-                    this.lost_answers.clone().await_end(run, time, |has_ended| {
+                    this.lost_answers.clone().await_end(run, sent_at..deadline, |has_ended| {
                         if has_ended { tally.finish() } else { add(tally, Reached::unknown_node()) }
                     });
                 }

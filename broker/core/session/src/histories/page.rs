@@ -22,7 +22,7 @@ pub struct Wanted {
     pub after_key: Option<Arc<str>>,
     /// The client's window, rounded so that clients can share a read.
     pub window: usize,
-    /// For a reader that must not meet an earlier gap: the newest messages include none before it.
+    /// For a reader that cannot go on after a gap: the newest messages include none before it.
     pub avoids_gaps: bool,
 }
 

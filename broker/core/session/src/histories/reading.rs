@@ -131,8 +131,9 @@ impl<R> Reading<'_, R> {
             start: follow.start,
             after_key: follow.sweep.as_ref().and_then(|sweep| sweep.after_key.clone()),
             window: 1 << window.clamp(1, WANTED_WINDOW_MAX).ilog2(),
-            // A client without a position has missed nothing.
-            avoids_gaps: follow.position().is_none(),
+            // A gap would close this client, and again after each reconnect. Others get a notice.
+            avoids_gaps: self.recipient.encoding.is_none()
+                && matches!(follow.start, Start::Last(_)),
         })
     }
 

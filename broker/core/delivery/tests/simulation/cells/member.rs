@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use posthorn_api_gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_delivery::joining::{Grant, NewConnection};
-use posthorn_session::encodings::envelope::Envelope;
 use posthorn_session::profile::ConnectOptions;
+use posthorn_session::protocol::Protocol;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::history::Replay;
 use posthorn_types::message::topic::Topic;
@@ -22,12 +22,16 @@ pub(super) struct Member {
     node: Arc<Delivery>,
     handle: Arc<Handle>,
     pub(super) got: Vec<usize>,
-    pub(super) resets: usize,
 }
 
 impl Member {
     /// It has no position, and asks for earlier messages. The cell's nodes must be calm.
-    pub(super) fn join(world: &World, group: &str, chance: &mut Chance) -> Member {
+    pub(super) fn join(
+        world: &World,
+        group: &str,
+        encoding: Option<&'static dyn Protocol>,
+        chance: &mut Chance,
+    ) -> Member {
         let wanted = world.machines.iter().filter(|machine| machine.is_wanted);
         let staying = wanted.flat_map(|machine| &machine.process).filter(|own| !own.is_closing());
         let nodes = staying.filter_map(|own| Some((own.delivery.clone(), own.run()?)));
@@ -37,24 +41,23 @@ impl Member {
         let id = ConnectionId::from_random(chance.bits());
         let info = ConnectionInfo { endpoint: Arc::new(endpoint), ..info(id) };
         let replay = Replay { after: Vec::new(), last: Some(1000) };
-        let options = ConnectOptions { encoding: Some(&Envelope::Json), replay };
+        let options = ConnectOptions { encoding, replay };
         let connection = NewConnection { info, owner, client: None, options, attachment: () };
         let joining = node.commands.open(connection, [group.into()]);
         let handle = joining.handle.clone();
         joining.finish(Grant::default(), |joined| assert_eq!(joined, Ok(())));
         node.members.show(&handle);
-        Member { node, handle, got: Vec::new(), resets: 0 }
+        Member { node, handle, got: Vec::new() }
     }
 
     pub(super) fn read(&mut self, now: Instant) {
         let work = self.handle.with(|session, out| session.take_work(now, true, 1 << 20, out));
         for message in work.unwrap_or_default().messages.into_vec() {
-            let frame: Value = serde_json::from_slice(&message.payload).expect("an envelope");
-            if let Some(notice) = frame.get("notice") {
-                self.resets += usize::from(notice == "reset");
+            let frame: Value = serde_json::from_slice(&message.payload).expect("JSON");
+            if frame.get("notice").is_some() {
                 continue;
             }
-            let number = frame["data"].as_u64();
+            let number = frame.get("data").unwrap_or(&frame).as_u64();
             let number = number.unwrap_or_else(|| panic!("no number: {frame}")) as usize;
             assert!(!self.got.contains(&number), "a client gets {number} twice: {:?}", self.got);
             self.got.push(number);

@@ -3,8 +3,11 @@
 //! * No client gets a message twice.
 //! * A message that a cell has forwarded reaches every client, unless a rollback has taken the
 //!   stage out of the cells.
-//! * A client that comes later gets no reset for the gaps that this leaves.
+//! * A new rule makes no publish skip a cell whose stage spans cells.
+//! * A plain client that comes later is not closed for the gaps that this leaves.
 
+use posthorn_session::encodings::envelope::Envelope;
+use posthorn_session::protocol::Protocol;
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::message::post::Post;
@@ -16,7 +19,7 @@ use crate::cells::{Fleet, SETTLING_STEPS};
 impl Fleet {
     /// `without` is the stage before it has the history.
     pub(super) fn roll_out_rules(&mut self, without: News) {
-        self.join_all();
+        self.join_all(Some(&Envelope::Json));
         for cell in self.running() {
             self.network.settings(cell).news = without;
         }
@@ -36,16 +39,16 @@ impl Fleet {
             }
         }
         self.members.drain(..).for_each(Member::leave);
-        self.join_all();
+        self.join_all(None);
         for member in self.members.drain(..) {
-            assert_eq!(member.resets, 0, "a client without a position has got a reset");
             assert_eq!(member.got.last(), Some(&count), "a new client lacks the newest message");
             member.leave();
         }
     }
 
-    fn join_all(&mut self) {
-        let members = self.worlds.iter().map(|world| Member::join(world, NEWS, &mut self.chance));
+    fn join_all(&mut self, encoding: Option<&'static dyn Protocol>) {
+        let members =
+            self.worlds.iter().map(|world| Member::join(world, NEWS, encoding, &mut self.chance));
         self.members = members.collect();
         self.pass(SETTLING_STEPS / 4);
     }
@@ -94,5 +97,9 @@ impl Fleet {
             println!("{:?} news: {number} in cell {cell}: {outcome:?}", self.worlds[0].now);
         }
         assert!(matches!(outcome, Some(Ok(_))), "a rollout has failed a publish: {outcome:?}");
+        let mut cells = self.running().into_iter();
+        if cells.all(|cell| self.network.settings(cell).news != News::InOneCell) {
+            assert!(matches!(outcome, Some(Ok(None | Some(0)))), "{number} has skipped a cell");
+        }
     }
 }
