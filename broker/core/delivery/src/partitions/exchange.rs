@@ -57,6 +57,7 @@ pub(super) fn export(history: &mut History, here: &Here<'_>, holdings: &Holdings
         retired.extend(history.origins.retired());
     }
     retired.iter().for_each(|id| theirs.inherit(here, *id, u64::MAX));
+    let may_have_had_retired = history.origins.may_have_had_retired(holdings.cell);
     let target = history.origins.get_mut(holdings.cell);
     let offered = digest(retired.iter().copied());
     let has_other_offer = offered != mem::replace(&mut target.passed_retired, offered);
@@ -77,7 +78,8 @@ pub(super) fn export(history: &mut History, here: &Here<'_>, holdings: &Holdings
         let lacked = history.stamp(offset).filter(|stamp| match stamp.id.cell {
             // The readers of a lost history may have got the entry before their reset.
             _ if covers(&retired, stamp.id) => {
-                !theirs.has(stamp.id) && (!precedes_loss || theirs.of(stamp.id).newest.number > 0)
+                let may_repeat = precedes_loss && may_have_had_retired;
+                !theirs.has(stamp.id) && (!may_repeat || theirs.of(stamp.id).newest.number > 0)
             }
             cell if cell == here.cell => {
                 own.shares_sequence(stamp.id) && stamp.id.number > target.confirmed

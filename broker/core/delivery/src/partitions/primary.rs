@@ -419,7 +419,7 @@ impl<H: Host> Partitions<H> {
                 (partition.role == Role::Primary && !partition.is_swapping, Vec::new());
             partition.store.scan(scan, |topic, history| {
                 history.expire(now);
-                history.origins.review_retired(&retired, history.first()..history.last);
+                history.origins.review_cells(&linked, &retired, history.first()..history.last);
                 let owes =
                     self.replicate(topic, &mut history.origins, &linked, partition.role, review);
                 if is_primary && std::mem::take(&mut history.is_in_doubt) {

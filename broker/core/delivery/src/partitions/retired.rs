@@ -12,11 +12,18 @@ use crate::peers::rpc::{EntryId, Origin};
 
 /// The retired origins of one history. A further one replaces that with the oldest entries.
 pub(super) const RETIRED_MAX: usize = 32;
+/// In `confirmed_retired`, a value that is neither 0 nor a digest.
+const UNCONFIRMED: u64 = 1;
 
 impl Origins {
     /// Follows the settings. The history keeps the offsets after the start of `kept`, up to its end.
-    pub(super) fn review_retired(&mut self, retired: &[CellId], kept: Range<u64>) {
-        retired.iter().for_each(|cell| self.retire(cell.number(), kept.end));
+    pub(super) fn review_cells(&mut self, linked: &[CellId], retired: &[CellId], kept: Range<u64>) {
+        retired.iter().for_each(|cell| self.retire(cell.number(), kept.end, linked));
+        let is_listed = |cell| linked.iter().any(|linked| linked.number() == cell);
+        for origin in self.0.iter_mut().filter(|origin| !is_listed(origin.newest.cell)) {
+            // The next cluster with this number may be a new one.
+            *origin = Origin { confirmed: 0, confirmed_retired: 0, passed: 0, held: 0, ..*origin };
+        }
         let ends = self.0.iter_mut().filter_map(|origin| origin.retired_until.as_mut());
         ends.filter(|end| **end <= kept.start).for_each(|end| *end = 0);
     }
@@ -25,8 +32,9 @@ impl Origins {
     pub(super) fn inherit(&mut self, here: &Here<'_>, id: EntryId, until: u64) {
         if self.of(id).newest.sequence != id.sequence {
             self.add_retired(EntryId { number: 0, ..id }, until);
+            self.note_witnesses(&here.linked);
         } else if self.find_retired(id).is_none() && id.cell != here.cell && !here.lists(id.cell) {
-            self.retire(id.cell, until);
+            self.retire(id.cell, until, &here.linked);
         }
     }
 
@@ -70,14 +78,28 @@ impl Origins {
     }
 
     /// Forgets the cell's confirmations, which do not hold for the next cluster with its number.
-    fn retire(&mut self, cell: u32, until: u64) {
+    fn retire(&mut self, cell: u32, until: u64, linked: &[CellId]) {
         let Origin { newest, is_news, is_met, repeated_after, .. } = self.get(cell);
         self.0.retain(|origin| !origin.is_active(cell));
         if newest.number > 0 {
             debug_assert!(self.find_retired(newest).is_none(), "a sequence has two origins");
             let origin = self.add_retired(newest, until);
             *origin = Origin { is_news, is_met, repeated_after, ..*origin };
+            self.note_witnesses(linked);
         }
+    }
+
+    /// These cells may have got entries from the retired cell itself.
+    fn note_witnesses(&mut self, linked: &[CellId]) {
+        for cell in linked {
+            let origin = self.get_mut(cell.number());
+            origin.confirmed_retired = origin.confirmed_retired.max(UNCONFIRMED);
+        }
+    }
+
+    /// False for a cell that was linked after the retirements, and has not confirmed their entries yet.
+    pub(super) fn may_have_had_retired(&self, cell: u32) -> bool {
+        self.get(cell).confirmed_retired != 0
     }
 }
 

@@ -138,6 +138,31 @@ fn a_history_survives_any_number_of_replacements_with_few_origins() {
     assert!(old.history.origins.0.len() <= RETIRED_MAX);
 }
 
+#[test]
+fn a_new_cluster_with_the_number_of_a_removed_cell_is_owed_everything() {
+    let mut old = Cell::new(0, 1);
+    old.publish(1..3);
+    old.copy_to(&mut Cell::new(1, 0));
+    old.review(&[], &[]);
+    assert!(old.history.origins.owes(0, 1));
+    let mut new = Cell::new(1, 0);
+    old.copy_to(&mut new);
+    assert_eq!(new.keys(), [1, 2]);
+}
+
+#[test]
+fn after_a_loss_only_a_cell_that_cannot_have_had_the_retired_entries_gets_them() {
+    for (number, expected) in [(2, &[4, GAP][..]), (3, &[1, 2, 3, 4])] {
+        let mut survivor = survivor();
+        survivor.publish(4..5);
+        survivor.other = number;
+        let mut restarted = Cell::new(number, 1);
+        restarted.sequence.on_loss(restarted.now);
+        survivor.copy_to(&mut restarted);
+        assert_eq!(restarted.keys(), expected);
+    }
+}
+
 /// Cell 1 has three messages of cell 0, which is retired. It lists cell 2.
 fn survivor() -> Cell {
     let [mut first, mut second] = [Cell::new(0, 1), Cell::new(1, 2)];
@@ -161,8 +186,13 @@ impl Cell {
     }
 
     fn retire(&mut self, cell: u32) {
+        let linked = CellId::new(self.other).filter(|_| self.other != cell);
+        self.review(linked.as_slice(), CellId::new(cell).as_slice());
+    }
+
+    fn review(&mut self, linked: &[CellId], retired: &[CellId]) {
         let kept = self.history.first()..self.history.last;
-        self.history.origins.review_retired(CellId::new(cell).as_slice(), kept);
+        self.history.origins.review_cells(linked, retired, kept);
     }
 
     fn copy_to(&mut self, target: &mut Cell) {
