@@ -319,7 +319,8 @@ impl Host for TestHost {
     }
 
     fn prove_replica(&self, then: impl Then<bool>) {
-        self.after(Duration::ZERO, || then(true));
+        let keeps_up = !self.is_behind(HERE.node);
+        self.after(Duration::ZERO, move || then(keeps_up));
     }
 
     fn send(

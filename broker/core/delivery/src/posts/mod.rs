@@ -40,6 +40,8 @@ const WAITING_MAX: usize = 16 * 1024;
 const DEADLINE_RESOLUTION: Duration = Duration::from_millis(50);
 /// How long requests wait for a connection that moves, and their first pause. Afterwards they are reported as not delivered.
 const MOVE_MAX: Duration = Duration::from_secs(5);
+/// A former owner that has not noticed the move does not answer. The held requests then go to the new one in time.
+const ANSWER_WAIT_MAX: Duration = Duration::from_millis(4500);
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 
 /// Routes the commands for single connections.
@@ -340,14 +342,21 @@ impl<H: Host> Posts<H> {
     /// Sends the requests that were held since this time, if their connection can take them.
     fn resume(self: Arc<Self>, id: ConnectionId, since: Instant) {
         let now = self.host.now();
-        let location = self.find(id, &Scope::everyone());
+        let is_arriving = self.copies.is_arriving(id);
+        let location = match self.find(id, &Scope::everyone()) {
+            // Other replicas may show this node's takeover first.
+            Location::At { owner, standby } if is_arriving => Location::Moving { owner, standby },
+            location => location,
+        };
         let has_ended = matches!(location, Location::Nowhere);
         let is_elsewhere = matches!(location, Location::At { .. });
         let is_lost = |run: NodeRun| {
             if run.node != self.peers.node() {
                 self.peers.monitor.suspect(run);
             }
-            self.peers.is_silent(run) || !self.peers.is_current(run)
+            now >= since + ANSWER_WAIT_MAX
+                || self.peers.is_silent(run)
+                || !self.peers.is_current(run)
         };
         // Its sender must learn in time that it was not delivered.
         let is_late = |own: &Pending| {

@@ -52,6 +52,24 @@ fn a_request_waits_for_a_former_owner_that_is_slow_but_not_silent() {
     assert_eq!((first.take(), second.take()), (vec![], vec![]));
 }
 
+#[test]
+fn a_former_owner_that_never_answers_does_not_fail_later_requests() {
+    let node = node(&[HERE, OTHER]);
+    node.host.commit_other(Change::Opened(info(1).connection, info(1).encode().into()));
+    let [first, _] = [(); 2].map(|()| {
+        let request = ConnectionRequest { connection: info(1).connection, command: Command::Get };
+        let results = Results::new();
+        let deadline = node.host.now() + 2 * MOVE_MAX;
+        node.posts.send(request, Scope::everyone(), deadline, results.map(Answered::err));
+        results
+    });
+    node.host.reply("connection", Ok(PeerReply::Connection(Err(DeliverError::MOVED))));
+    node.host.pass_ms(4900);
+    let sent = node.host.sent();
+    assert_eq!(sent.iter().filter(|kind| **kind == "connection").count(), 2, "{sent:?}");
+    assert_eq!(first.take(), []);
+}
+
 fn get(posts: &Arc<Posts<TestHost>>) -> Results<Option<DeliverError>> {
     let request = ConnectionRequest { connection: info(1).connection, command: Command::Get };
     let results = Results::new();

@@ -88,7 +88,7 @@ mod tests {
     use posthorn_types::message::outcome::Reached;
 
     use super::*;
-    use crate::peers::request::{Lost, PeerReply};
+    use crate::peers::request::Lost;
     use crate::tests::*;
 
     #[test]

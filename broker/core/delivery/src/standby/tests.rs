@@ -1,9 +1,11 @@
 //! The steps before a standby may take over, and what its copy has by then.
 
+use posthorn_cluster::update_batcher::Change;
 use posthorn_session::effects::{Effects, ToStandby};
 use posthorn_session::profile::Profile;
 use posthorn_session::record::Numbered;
-use posthorn_types::message::command::AudienceRequest;
+use posthorn_types::message::command::{AudienceRequest, Command, ConnectionRequest};
+use posthorn_types::message::outcome::Answered;
 use posthorn_types::message::topic::Audience;
 
 use super::*;
@@ -184,6 +186,21 @@ fn a_copy_gets_a_message_by_the_tags_that_it_had_then() {
     node.host.pass_ms(0);
     assert_eq!(copies[0].take_over(&node), ["after"]);
     assert!(copies[1].take_over(&node).is_empty());
+}
+
+#[test]
+fn a_request_waits_for_a_takeover_that_this_replica_does_not_show_yet() {
+    let node = node(&[HERE, OTHER]);
+    let connection = info(0).connection;
+    node.host.commit_other(Change::Opened(connection, info(0).encode().into()));
+    let _copies = Copied::members_of_room(&node);
+    node.host.fall_behind(HERE);
+    node.copies.take_over(connection, Box::new(drop));
+    let results = Results::new();
+    let request = ConnectionRequest { connection, command: Command::Get };
+    node.posts.on_request(HERE, &request, results.map(Answered::err));
+    node.host.pass_ms(500);
+    assert_eq!(results.take(), []);
 }
 
 #[test]
