@@ -12,7 +12,7 @@ use crate::Session;
 use crate::copies::replication::Replicated;
 use crate::effects::Effects;
 use crate::histories::follows::{Follow, Follows, ReaderId};
-use crate::histories::owed::Closing;
+use crate::histories::owed::{Closing, Owed};
 use crate::histories::page::{Next, PageRead, Wanted};
 use crate::histories::reading::{LeftToDo, Observer, Reading};
 use crate::messages::outgoing::Outgoing;
@@ -123,11 +123,14 @@ impl<R> Session<R> {
         }
     }
 
-    /// Sends the messages in a waitlist, however slow the client is. True if it has room for more, and has not reached `newest`.
+    /// Sends the messages in a waitlist, however slow the client is. True if it has room for more, and has not reached
+    /// `newest` or a later message that this node knows of.
     pub fn flush_waitlist(&mut self, now: Instant, newest: Position, out: &mut Effects<R>) -> bool {
         let is_flushed = self.pacer(now).is_some_and(|mut own| own.flush(newest.topic, out));
         let may_read = is_flushed && newest.epoch != 0 && !self.is_over();
-        may_read && self.follow(newest.topic).is_some_and(|follow| follow.lacks(newest))
+        let lacks =
+            |follow: &Follow| follow.lacks(newest) || matches!(follow.owed(), Owed::UpTo(_));
+        may_read && self.follow(newest.topic).is_some_and(lacks)
     }
 
     /// The connection stops following a topic now. Tells the client if it is owed messages, and returns whether it was.

@@ -93,6 +93,21 @@ fn a_close_follows_the_messages_before_it_or_says_that_they_are_missing() {
 }
 
 #[test]
+fn a_removal_also_waits_for_a_message_that_came_after_its_read() {
+    let mut member = Member::join(ConnectOptions::default());
+    let asked = member.begin_read();
+    member.on_page(asked, 0..0);
+    member.publish(3);
+    let newest = member.at(2);
+    for (page, waits) in [(0..2, true), (2..3, false)] {
+        let asked = member.begin_read();
+        member.on_page(asked, page);
+        let out = &mut Effects::default();
+        assert_eq!(member.session.flush_waitlist(member.now, newest, out), waits);
+    }
+}
+
+#[test]
 fn a_client_that_returns_just_after_its_close_learns_that_it_was_behind() {
     let mut member = Member::join_as(super::reliable(), ConnectOptions::default());
     let asked = member.begin_read();
