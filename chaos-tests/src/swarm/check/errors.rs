@@ -110,6 +110,7 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
         _ if !failure.is_temporary() => false,
         _ if call.status >= 500 => true,
         _ if call.is_request() && facts.causes.has(Effect::BackendDown, began, at) => true,
+        _ if call.is_request() && may_await_close(facts, call, at) => true,
         TIMEOUT if call.has(Feature::WaitFor) && may_delay_pong(facts, call, at) => true,
         _ if call.has(Feature::WaitFor) && (is_away || is_ending || precedes_close) => true,
         // A repetition gets the answer of the first post.
@@ -125,6 +126,14 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
         _ if call.client.is_some() && is_hub_client && (is_ending || precedes_close) => true,
         _ => may_be_unavailable(facts, call, failure.node, began, at),
     }
+}
+
+/// Whether a client's message was dropped while a close or a ban waited for its histories.
+fn may_await_close(facts: &Facts<'_>, request: &CallFacts<'_>, at: Time) -> bool {
+    let mut closes = facts.connection_of(request).into_iter().flat_map(|one| &one.closes);
+    (facts.plan.has(Feature::Histories) || facts.plan.has(Feature::Values))
+        && request.arrived == NEVER
+        && closes.any(|close| *close < at && request.name < facts.calls[close].over())
 }
 
 /// Whether the harness has given up early, on a machine that is busy.
