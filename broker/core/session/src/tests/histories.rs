@@ -97,9 +97,9 @@ fn a_removal_also_waits_for_a_message_that_came_after_its_read() {
     let mut member = Member::join(ConnectOptions::default());
     let asked = member.begin_read();
     member.on_page(asked, 0..0);
-    member.publish(3);
+    member.publish(4);
     let newest = member.at(2);
-    for (page, waits) in [(0..2, true), (2..3, false)] {
+    for (page, waits) in [(0..2, true), (2..4, false)] {
         let asked = member.begin_read();
         member.on_page(asked, page);
         let out = &mut Effects::default();
