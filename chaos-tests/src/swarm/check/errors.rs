@@ -87,8 +87,7 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
         .is_some_and(|one| one.ended < at || one.closes.first().is_some_and(|close| *close < at));
     let precedes_close = connection.is_some_and(|one| was_closing(one, at));
     let is_away = connection.is_some_and(|one| was_away(one, call.name, at));
-    let has_ended_unseen =
-        is_away && call.failures.iter().any(|(_, own)| own.status == "CONNECTION_GONE");
+    let has_ended_unseen = is_away && connection.is_some_and(|one| has_ended_during(one, call, at));
     let is_hub_client = connection.is_some_and(|one| one.login.kind.uses_hub());
     let is_first = call.failures.first().is_some_and(|(first, _)| *first == at);
     match &*failure.status {
@@ -126,6 +125,13 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
         _ if call.client.is_some() && is_hub_client && (is_ending || precedes_close) => true,
         _ => may_be_unavailable(facts, call, failure.node, began, at),
     }
+}
+
+/// Whether a repetition of the call, or the backend, has learned of the connection's end. Not every
+/// call is repeated.
+fn has_ended_during(connection: &Connection<'_>, call: &CallFacts<'_>, at: Time) -> bool {
+    call.failures.iter().any(|(_, own)| own.status == "CONNECTION_GONE")
+        || (call.name..at + SECOND).contains(&connection.disconnected())
 }
 
 /// Whether a client's message was dropped while a close or a ban waited for its histories.

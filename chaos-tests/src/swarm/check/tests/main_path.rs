@@ -252,3 +252,20 @@ fn a_shared_cpu_excuses_only_a_short_timeout() {
         story.assert_excused("errors", is_excused);
     }
 }
+
+#[test]
+fn a_post_to_an_absent_client_may_be_unknown_only_if_its_connection_ends_meanwhile() {
+    for is_meanwhile in [false, true] {
+        let mut story = Story::new();
+        story.see(Seen::Dropped);
+        let post = story.post_with(Feature::CallStreams);
+        if is_meanwhile {
+            story.invoke("first", "$disconnect", story.client);
+        }
+        story.add(Event::Failed(post, Failure::new("OUTCOME_UNKNOWN", "")));
+        if !is_meanwhile {
+            story.invoke("first", "$disconnect", story.client);
+        }
+        assert_eq!(story.violated().contains(&"errors"), !is_meanwhile);
+    }
+}
