@@ -58,8 +58,10 @@ pub enum DeliverError {
     /// Not delivered. The connection may still be open.
     #[error("{0}")]
     Unavailable(Unavailable),
-    /// May have been delivered: the owner did not answer in time.
-    #[error("the node that owns the connection did not answer in time")]
+    /// May have been delivered: the owner did not answer in time, or could not confirm the delivery.
+    #[error(
+        "the node that owns the connection did not answer in time, or the client left before the delivery was confirmed"
+    )]
     Unknown,
 }
 
