@@ -25,7 +25,7 @@ use posthorn_routing::auth::clients;
 use posthorn_routing::auth::hubs::{self, HubClient};
 use posthorn_routing::auth::refusal::{Refusal, Rejection};
 use posthorn_routing::stages::{Stage, request_record};
-use posthorn_runtime::telemetry::{HandshakeOutcome, Refused, TraceSpan};
+use posthorn_runtime::telemetry::{HandshakeOutcome, Newcomer, Refused, TraceSpan};
 use posthorn_session::profile::ConnectOptions;
 use posthorn_types::connection::compression::Agreement;
 use posthorn_types::connection::{Action, CloseCause, Connection};
@@ -332,7 +332,8 @@ async fn admit(
     }
     permits.stage = admitted.stage.connections.enter(admitted.stage.connections_max);
     if permits.stage.is_none() {
-        admitted.stage.metrics.handshakes.at(HandshakeOutcome::StageFull).increment(1);
+        let newcomer = Newcomer { ip: client.ip, user_agent: user_agent_of(head) };
+        admitted.stage.metrics.on_handshake(newcomer, HandshakeOutcome::StageFull);
         return Err((Refused::TooManyOfStage, edge.admission.too_many(Refused::TooManyOfStage)));
     }
     let info = describe(edge.gateway.cells.own(), head, &admitted.stage, client);
@@ -353,8 +354,6 @@ async fn admit(
 fn describe(cell: CellId, head: &Head, stage: &Stage, client: &Client) -> Option<ConnectionInfo> {
     let mut bits = [0; ConnectionId::BYTES];
     getrandom::fill(&mut bits).ok()?;
-    let is_user_agent = |(name, _): &&(String, String)| name.eq_ignore_ascii_case("user-agent");
-    let user_agent = head.headers.iter().find(is_user_agent).map(|(_, value)| value.as_str());
     let domain_name = match stage.has_legacy_events {
         true => without_port(&head.host),
         false => without_default_port(&head.host, client.is_secure),
@@ -363,12 +362,17 @@ fn describe(cell: CellId, head: &Head, stage: &Stage, client: &Client) -> Option
         connection: ConnectionId::in_cell(cell, bits),
         endpoint: stage.endpoint(&head.host, domain_name),
         source_ip: client.ip,
-        user_agent: user_agent.map(Into::into),
+        user_agent: user_agent_of(head).map(Into::into),
         connected_at_ms: epoch_ms(),
         api_key: None,
         authorized: None,
         signer: None,
     })
+}
+
+fn user_agent_of(head: &Head) -> Option<&str> {
+    let is_user_agent = |(name, _): &&(String, String)| name.eq_ignore_ascii_case("user-agent");
+    head.headers.iter().find(is_user_agent).map(|(_, value)| value.as_str())
 }
 
 fn parts(head: Head, client: Client) -> HandshakeParts {
@@ -501,7 +505,7 @@ where
             Refused::Blocked => HandshakeOutcome::Blocked,
             _ => HandshakeOutcome::Unavailable,
         };
-        self.stage.metrics.handshakes.at(outcome).increment(1);
+        self.stage.metrics.on_handshake(Newcomer::from(&self.guard.handle.info), outcome);
         // Once the client has read the response, no message for it is accepted.
         self.guard.shut();
         adapt(self.events.as_ref(), reply).send(stream).await;

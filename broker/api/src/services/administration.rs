@@ -18,7 +18,9 @@ use posthorn_proto::v1::{
     ListGroupsRequest, ListGroupsResponse, RemoveNodeRequest, RemoveNodeResponse, TailRequest,
     TailResponse,
 };
-use posthorn_proto::v1::{ListBusiestRequest, ListBusiestResponse};
+use posthorn_proto::v1::{
+    GetTrafficRequest, GetTrafficResponse, ListBusiestRequest, ListBusiestResponse,
+};
 use posthorn_routing::auth::callers::Denied;
 use posthorn_routing::auth::hubs::Grant;
 use posthorn_types::ids::NodeId;
@@ -52,6 +54,7 @@ grpc_service! {
         fn list_groups(ListGroupsRequest) -> ListGroupsResponse;
         fn create_client_token(CreateClientTokenRequest) -> CreateClientTokenResponse;
         fn list_apis(ListApisRequest) -> ListApisResponse;
+        fn get_traffic(GetTrafficRequest) -> GetTrafficResponse;
         fn get_diagnostics(GetDiagnosticsRequest) -> GetDiagnosticsResponse;
         fn list_busiest(ListBusiestRequest) -> ListBusiestResponse;
         fn tail(TailRequest) -> Responses<TailResponse>;
@@ -138,6 +141,28 @@ impl Administration {
     ) -> Result<Response<ListApisResponse>, Status> {
         let scope = caller_of(&request)?.scope(Verb::Inspect).map_err(ApiError::from)?;
         Ok(Response::new(self.operator.apis(&scope).await))
+    }
+
+    async fn get_traffic(
+        &self,
+        request: Request<GetTrafficRequest>,
+    ) -> Result<Response<GetTrafficResponse>, Status> {
+        let scope = caller_of(&request)?.scope(Verb::Inspect).map_err(ApiError::from)?;
+        let api = &*request.get_ref().api_id;
+        let served = self.gateway.stages();
+        let stages: Vec<_> = served
+            .all()
+            .map(|stage| &stage.identity)
+            .filter(|stage| *stage.api_id == *api && scope.covers_stage(api, &stage.name))
+            .map(|stage| stage.name.to_string())
+            .collect();
+        if stages.is_empty() && scope.covers_stage(api, "*") {
+            return Err(ApiError::unknown_stage(&self.gateway, api).into());
+        }
+        if stages.is_empty() {
+            return Err(ApiError::denied_for_stage(Denied(Verb::Inspect), api, "*").into());
+        }
+        Ok(Response::new(self.operator.traffic(api, stages).await))
     }
 
     async fn get_diagnostics(

@@ -22,7 +22,7 @@ use posthorn_delivery::owner_check::OwnerCheck;
 use posthorn_integration::{Answer, CallError, Gate, cloud_event};
 use posthorn_routing::stages::request_record::RequestRecord;
 use posthorn_routing::stages::{Route, Stage, Stages};
-use posthorn_runtime::telemetry::{RouteMetrics, SpanKind, TraceSpan};
+use posthorn_runtime::telemetry::{ClientOutcome, RouteMetrics, SpanKind, TraceSpan};
 use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::{Message, MessageKind};
 use posthorn_types::connection_info::ConnectionInfo;
@@ -125,6 +125,8 @@ impl Inbound {
                 });
                 let record = RequestRecord::new(stage, &handle.info, request, EventType::Message);
                 end(record.with_route(Some(key)).with_span(span), &in_flight, metrics, failed);
+            } else {
+                stage.metrics.clients.on_message(handle.info.connection, ClientOutcome::Served);
             }
         } else {
             self.call(stage, key, route, in_flight);

@@ -58,7 +58,7 @@ impl Clients {
         self.protect_if_wanted(handle);
         self.inbound.notify(&self.stages.load_full(), handle, RouteKey::CONNECTED, None);
         self.metrics.edge.opened.increment(1);
-        handle.attachment.metrics.handshakes.at(HandshakeOutcome::Accepted).increment(1);
+        handle.attachment.metrics.on_handshake((&handle.info).into(), HandshakeOutcome::Accepted);
         self.metrics.edge.connections.increment(1);
         handle.attachment.metrics.connections.increment(1);
         WebPubSub::greeting(handle, self.stages.load().of(&handle.info))

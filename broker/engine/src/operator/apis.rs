@@ -13,17 +13,32 @@ use posthorn_config::api::{Api, Authorization, ClientKind, StageSettings};
 use posthorn_config::definitions::address_in_stage;
 use posthorn_config::deployed::{Catalog, Slot};
 use posthorn_fabric::Peer;
-use posthorn_proto::cluster::v1::{Method, RouteCount, RouteCounts};
-use posthorn_proto::v1::{ApiSummary, Cluster, ListApisResponse, RouteSummary, StageSummary};
+use posthorn_proto::cluster::v1::{
+    Method, RouteCount, RouteCounts, RouteCountsQuery, StageCount, StageCounts,
+};
+use posthorn_proto::v1::{
+    ApiSummary, Cluster, GetTrafficResponse, ListApisResponse, RouteSummary, StageSummary,
+    StageTraffic,
+};
+use prost::Message as _;
 use serde_json::Value;
 
-use crate::operator::Operator;
 use crate::operator::packed::{pack, unpack};
+use crate::operator::{Operator, health, traffic};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Of all nodes, by API, stage and route.
-type Counts = BTreeMap<[String; 3], RouteCount>;
+/// The answers of all nodes.
+#[derive(Default)]
+struct Counts {
+    /// The sum, by API, stage and route.
+    routes: BTreeMap<[String; 3], RouteCount>,
+    /// One entry for each node that has traffic, by API and stage.
+    stages: BTreeMap<[String; 2], Vec<StageCount>>,
+    silent_nodes: Vec<u32>,
+    /// Includes the nodes of release 0.7.0.
+    nodes_without_stages: Vec<u32>,
+}
 
 /// One stage of the configuration.
 struct Stage<'a> {
@@ -39,14 +54,7 @@ struct Stage<'a> {
 
 impl Operator {
     pub async fn apis(&self, scope: &Scope) -> ListApisResponse {
-        let peers = self.nodes();
-        let answers = join_all(peers.values().map(|peer| self.route_counts_of(peer))).await;
-        let mut counts = Counts::new();
-        let mut missing_node_ids = Vec::new();
-        for (node, answer) in peers.keys().zip(answers) {
-            missing_node_ids.extend(answer.is_none().then_some(node.0));
-            answer.unwrap_or_default().routes.into_iter().for_each(|count| add(count, &mut counts));
-        }
+        let counts = self.counts(&RouteCountsQuery::default()).await;
         let config = self.deployment.config();
         let mut apis = Vec::new();
         let deployed = self.gateway.stages().deployed.clone();
@@ -56,7 +64,21 @@ impl Operator {
             }
         }
         apis.sort_by(|one, other| one.api_id.cmp(&other.api_id));
-        ListApisResponse { apis, missing_node_ids }
+        ListApisResponse { apis, missing_node_ids: counts.silent_nodes }
+    }
+
+    /// The caller must have the permission for these stages.
+    pub async fn traffic(&self, api: &str, stages: Vec<String>) -> GetTrafficResponse {
+        let counts = self.counts(&RouteCountsQuery { charted_api_id: api.to_owned() }).await;
+        let stages = stages.into_iter().map(|name| {
+            let points = traffic::sum_of_points(counts.of_stage(api, &name));
+            StageTraffic { name, points }
+        });
+        GetTrafficResponse {
+            stages: stages.collect(),
+            missing_node_ids: counts.nodes_without_stages,
+            interval_s: traffic::INTERVAL_S,
+        }
     }
 
     /// Removes the digests of the APIs without a stage in the scope. Errors can be about any API, so they lose their details.
@@ -84,30 +106,65 @@ impl Operator {
 
     /// Never returns.
     pub async fn count_requests(self: Arc<Operator>) {
-        self.recent_routes.follow().await;
+        tokio::join!(self.recent_routes.follow(), self.recent_traffic.follow());
     }
 
     /// Empty if there are too many. The asking node then counts this one as missing.
-    pub(super) async fn answer_route_counts(&self) -> Bytes {
-        pack(&self.recent_routes.counts()).unwrap_or_default()
+    pub(super) fn answer_route_counts(&self, request: &[u8]) -> Bytes {
+        let query = RouteCountsQuery::decode(request).ok();
+        query.and_then(|query| pack(&self.own_counts(&query))).unwrap_or_default()
     }
 
-    async fn route_counts_of(&self, peer: &Peer) -> Option<RouteCounts> {
+    async fn counts(&self, query: &RouteCountsQuery) -> Counts {
+        let peers = self.nodes();
+        let answers = join_all(peers.values().map(|peer| self.counts_of(peer, query))).await;
+        let mut counts = Counts::default();
+        for (node, answer) in peers.keys().zip(answers) {
+            counts.add(node.0, answer);
+        }
+        counts
+    }
+
+    fn own_counts(&self, query: &RouteCountsQuery) -> RouteCounts {
+        let stages = self.recent_traffic.counts(&query.charted_api_id);
+        RouteCounts { routes: self.recent_routes.counts(), stages: Some(StageCounts { stages }) }
+    }
+
+    async fn counts_of(&self, peer: &Peer, query: &RouteCountsQuery) -> Option<RouteCounts> {
         if peer.node == self.consensus.node() {
-            return Some(self.recent_routes.counts());
+            return Some(self.own_counts(query));
         }
         let method = Method::RouteCounts as u8;
-        let answer = self.fabric.call(peer, method, Bytes::new(), ANSWER_TIMEOUT).await;
+        let answer =
+            self.fabric.call(peer, method, query.encode_to_vec().into(), ANSWER_TIMEOUT).await;
         unpack(&answer.ok().filter(|answer| !answer.is_empty())?)
     }
 }
 
-fn add(count: RouteCount, counts: &mut Counts) {
-    let sum = counts.entry([count.api_id, count.stage, count.route]).or_default();
-    sum.requests += count.requests;
-    sum.failures += count.failures;
-    sum.calls += count.calls;
-    sum.calls_s += count.calls_s;
+impl Counts {
+    fn add(&mut self, node: u32, answer: Option<RouteCounts>) {
+        self.silent_nodes.extend(answer.is_none().then_some(node));
+        let RouteCounts { routes, stages } = answer.unwrap_or_default();
+        self.nodes_without_stages.extend(stages.is_none().then_some(node));
+        for count in routes {
+            let sum = self.routes.entry([count.api_id, count.stage, count.route]).or_default();
+            sum.requests += count.requests;
+            sum.failures += count.failures;
+            sum.calls += count.calls;
+            sum.calls_s += count.calls_s;
+        }
+        for count in stages.unwrap_or_default().stages {
+            self.stages.entry([count.api_id.clone(), count.stage.clone()]).or_default().push(count);
+        }
+    }
+
+    fn of_stage(&self, api: &str, stage: &str) -> &[StageCount] {
+        self.stages.get(&[api, stage].map(str::to_owned)).map_or(&[], Vec::as_slice)
+    }
+
+    fn of_route(&self, id: [&str; 3]) -> Option<&RouteCount> {
+        self.routes.get(&id.map(str::to_owned))
+    }
 }
 
 /// All served stages with their digests. Those of one API follow each other.
@@ -154,12 +211,18 @@ impl Stage<'_> {
             (ClientKind::Anonymous, "anonymous"),
         ];
         let clients = kinds.into_iter().filter(|(kind, _)| self.settings.accepts(*kind));
+        let nodes = counts.of_stage(&self.api.id, self.name);
+        let unrouted = counts.of_route([&self.api.id, self.name, ""]);
         StageSummary {
             name: self.name.to_owned(),
             urls: self.urls(),
             clients: clients.map(|(_, name)| name.to_owned()).collect(),
             authorizers: self.authorizers(),
             routes: self.routes(counts),
+            connections: nodes.iter().map(|node| node.connections).sum(),
+            handshakes: Some(health::of_handshakes(nodes)),
+            messages: Some(health::of_messages(nodes)),
+            unrouted_messages: unrouted.map_or(0, |count| count.requests),
         }
     }
 
@@ -216,8 +279,8 @@ impl Stage<'_> {
         let integrations = &self.written["integrations"];
         let mut routes = Vec::new();
         for (key, route) in &self.api.routes {
-            let id = [&*self.api.id, self.name, key.as_str()].map(str::to_owned);
-            let count = counts.get(&id).cloned().unwrap_or_default();
+            let id = [&*self.api.id, self.name, key.as_str()];
+            let count = counts.of_route(id).cloned().unwrap_or_default();
             // Null for a `$connect` without a target.
             let integration = &integrations[&*route.integration];
             routes.push(RouteSummary {
@@ -234,9 +297,9 @@ impl Stage<'_> {
                 latency_ms: (count.calls > 0).then(|| count.calls_s * 1000.0 / count.calls as f64),
             });
         }
-        let connect = [&*self.api.id, self.name, RouteKey::CONNECT].map(str::to_owned);
+        let connect = [&*self.api.id, self.name, RouteKey::CONNECT];
         if routes.iter().all(|route| route.key != RouteKey::CONNECT)
-            && let Some(&RouteCount { requests, failures, .. }) = counts.get(&connect)
+            && let Some(&RouteCount { requests, failures, .. }) = counts.of_route(connect)
         {
             let key = RouteKey::CONNECT.to_owned();
             routes.insert(0, RouteSummary { key, requests, failures, ..RouteSummary::default() });

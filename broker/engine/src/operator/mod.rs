@@ -10,6 +10,7 @@ mod diagnostics;
 mod drain;
 mod failures;
 mod groups;
+mod health;
 mod packed;
 mod remove;
 mod reserve;
@@ -17,6 +18,7 @@ mod route_counts;
 mod status;
 mod survey;
 mod tail;
+mod traffic;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -45,6 +47,7 @@ pub use crate::operator::failures::hide_quotes;
 use crate::operator::route_counts::RecentRoutes;
 use crate::operator::tail::AllWatched;
 pub use crate::operator::tail::{TailError, TailSubscriber};
+use crate::operator::traffic::RecentTraffic;
 use crate::sessions::tail::TAILS_MAX;
 
 /// Answers operators' requests, and the control calls that other nodes send on behalf of operators.
@@ -57,6 +60,7 @@ pub struct Operator {
     deployment: Arc<Deployment>,
     exporter: Exporter,
     recent_routes: RecentRoutes,
+    recent_traffic: RecentTraffic,
     started_at: Instant,
     /// The latest last.
     recent_messages: Mutex<VecDeque<MessageCounts>>,
@@ -113,6 +117,7 @@ impl Operator {
             cluster: deployment.config().cluster.name.clone(),
             deployment,
             recent_routes: RecentRoutes::new(),
+            recent_traffic: RecentTraffic::default(),
             exporter,
             consensus,
             gateway,
@@ -164,7 +169,9 @@ impl ControlService for Operator {
                 Box::pin(async { Ok(self.answer_check_drain(request).await) })
             }
             Ok(Method::Diagnostics) => Box::pin(async { Ok(self.answer_diagnostics().await) }),
-            Ok(Method::RouteCounts) => Box::pin(async { Ok(self.answer_route_counts().await) }),
+            Ok(Method::RouteCounts) => {
+                Box::pin(async move { Ok(self.answer_route_counts(&request)) })
+            }
             Ok(Method::Busiest) => Box::pin(self.answer_busiest(request)),
             Ok(Method::Tail) => Box::pin(self.answer_tail(from.node, request)),
             Ok(Method::Failures) => {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use posthorn_proto::cluster::v1::{RouteCount, RouteCounts};
+use posthorn_proto::cluster::v1::RouteCount;
 use posthorn_runtime::telemetry::{RouteId, RouteTotals, route_totals};
 
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -30,13 +30,15 @@ impl RecentRoutes {
         }
     }
 
-    pub(super) fn counts(&self) -> RouteCounts {
+    pub(super) fn counts(&self) -> Vec<RouteCount> {
         let readings = self.readings.lock();
         let counts = route_totals().into_iter().map(|(id, now)| {
             let before = readings.front().and_then(|oldest| oldest.get(&id));
-            difference(id, before.copied().unwrap_or_default(), now)
+            let count = count_of(&id[2], &now.since(&before.copied().unwrap_or_default()));
+            let [api_id, stage, route] = id;
+            RouteCount { api_id, stage, route, ..count }
         });
-        RouteCounts { routes: counts.filter(|count| count.requests > 0).collect() }
+        counts.filter(|count| count.requests > 0).collect()
     }
 
     fn take_reading(&self) {
@@ -48,23 +50,16 @@ impl RecentRoutes {
     }
 }
 
-fn difference(
-    [api_id, stage, route]: RouteId,
-    before: RouteTotals,
-    now: RouteTotals,
-) -> RouteCount {
-    // A route that was removed and added again has begun at zero.
-    let growth =
-        |field: fn(RouteTotals) -> u64| field(now).checked_sub(field(before)).unwrap_or(field(now));
-    let accepted = growth(|totals| totals.accepted_handshakes);
-    let rejected = growth(|totals| totals.rejected_handshakes);
-    let failures = growth(|totals| totals.failures).max(rejected);
-    let calls = growth(|totals| totals.calls);
-    let received = growth(|totals| totals.received).max(accepted + rejected);
+/// The result has no names.
+pub(super) fn count_of(route: &str, growth: &RouteTotals) -> RouteCount {
+    let RouteTotals { received, calls, accepted_handshakes, rejected_handshakes, .. } = *growth;
+    // The errors without a route include rejected handshakes, which count for `$connect`.
+    let failures = if route.is_empty() { received } else { growth.failures };
+    let failures = failures.max(rejected_handshakes);
     // Events such as `$disconnect` are calls without a message.
-    let requests = received.max(calls).max(failures);
-    let calls_s = Duration::from_micros(growth(|totals| totals.calls_us)).as_secs_f64();
-    RouteCount { api_id, stage, route, requests, failures, calls, calls_s }
+    let requests = received.max(accepted_handshakes + rejected_handshakes).max(calls).max(failures);
+    let calls_s = Duration::from_micros(growth.calls_us).as_secs_f64();
+    RouteCount { requests, failures, calls, calls_s, ..RouteCount::default() }
 }
 
 #[cfg(test)]
@@ -95,6 +90,6 @@ mod tests {
             calls: 1,
             calls_s: 1.5,
         };
-        assert_eq!(recent.counts().routes, [expected]);
+        assert_eq!(recent.counts(), [expected]);
     }
 }

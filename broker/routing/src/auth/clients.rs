@@ -408,7 +408,7 @@ async fn ask(
             usage_identifier_key: answer.usage_identifier_key,
             ..Accepted::default()
         }),
-        Some(message) => Err(Refusal { message: message.into(), ..FORBIDDEN }),
+        Some(message) => Err(Refusal { message: message.into(), is_denial: true, ..FORBIDDEN }),
     }
 }
 
@@ -424,7 +424,7 @@ async fn call(
     }
     authorizer.ask(event).await.map_err(|error| match error {
         AuthorizerError::Unauthorized => {
-            Refusal { reason: Some(error.to_string()), ..UNAUTHORIZED }
+            Refusal { reason: Some(error.to_string()), is_denial: true, ..UNAUTHORIZED }
         }
         AuthorizerError::Failed(error) => {
             let AuthorizerEvent { info, request, .. } = event;

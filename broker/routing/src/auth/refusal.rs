@@ -38,6 +38,8 @@ pub struct Refusal {
     pub label: Refused,
     /// The cause, if the label is `Unauthorized`.
     pub unauthorized: HandshakeOutcome,
+    /// Whether an authorizer's function has made this decision.
+    pub is_denial: bool,
 }
 
 pub(super) const UNAUTHORIZED: Refusal = Refusal {
@@ -49,6 +51,7 @@ pub(super) const UNAUTHORIZED: Refusal = Refusal {
     response_type: ResponseType::Unauthorized,
     label: Refused::Unauthorized,
     unauthorized: HandshakeOutcome::InvalidCredentials,
+    is_denial: false,
 };
 pub(super) const NO_CREDENTIALS: Refusal =
     Refusal { unauthorized: HandshakeOutcome::NoCredentials, ..UNAUTHORIZED };

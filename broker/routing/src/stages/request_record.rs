@@ -11,11 +11,13 @@ use posthorn_api_gateway::event::context::Request;
 use posthorn_api_gateway::event::ids::MessageId;
 use posthorn_api_gateway::event::proxy::Event;
 use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason, excerpt};
+use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::clock::epoch_ms;
 use posthorn_base::ids::request;
 use posthorn_integration::{Answer, CallError, CallReport, Gate};
 use posthorn_runtime::telemetry::{
-    AccessLog, CallResult, Recording, Refused, RouteMetrics, TraceSpan,
+    AccessLog, CallResult, ClientOutcome, HandshakeOutcome, Recording, Refused, RouteMetrics,
+    TraceSpan,
 };
 use posthorn_types::connection_info::ConnectionInfo;
 use tracing::{Instrument as _, debug_span, info};
@@ -65,6 +67,8 @@ struct Called<'a> {
     is_slow: bool,
     latency_ms: u64,
     status: Option<u16>,
+    /// A function's `statusCode`, if the route ignores it.
+    ignored_status: Option<u16>,
     error: Option<String>,
     failure: Option<FailureReason>,
 }
@@ -185,6 +189,7 @@ impl<'a> RequestRecord<'a> {
             is_slow: latency > SLOW,
             latency_ms: u64::try_from(latency.as_millis()).unwrap_or(u64::MAX),
             status: end.status().ok(),
+            ignored_status: called.as_ref().ok().and_then(|answer| answer.ignored_status),
             error: called.as_ref().err().map(ToString::to_string),
             failure: end
                 .failure(event.is_question() || route.is_two_way && event.message().is_some()),
@@ -223,6 +228,14 @@ impl<'a> RequestRecord<'a> {
     pub fn end(mut self, status: u16, failure: Option<Failure<'_>>) {
         self.describe_span(status, failure);
         self.called.iter().for_each(|called| called.count(status));
+        if self.is_message_of_client() {
+            let outcome = match &self.called {
+                Some(called) => called.outcome(status),
+                None if status >= 400 => ClientOutcome::Failed,
+                None => ClientOutcome::Served,
+            };
+            self.stage.metrics.clients.on_message(self.info.connection, outcome);
+        }
         if (status >= 400 || self.called.as_ref().is_some_and(Called::is_always_listed))
             && let Some(reason) = self.failure_reason(status, failure)
         {
@@ -248,6 +261,11 @@ impl<'a> RequestRecord<'a> {
             integration,
             closed: self.closed,
         }));
+    }
+
+    fn is_message_of_client(&self) -> bool {
+        self.event_type == EventType::Message
+            && !self.route_key.is_some_and(|key| RouteKey::NOTIFICATIONS.contains(&key))
     }
 
     /// `None` if nothing failed.
@@ -337,6 +355,19 @@ impl Called<'_> {
         }
         let result = if is_unusable { CallResult::Failed } else { result };
         self.metrics.integration_calls.at(result).increment(1);
+        if let Some(500..) = self.ignored_status {
+            self.metrics.ignored_errors.increment(1);
+        }
+    }
+
+    /// `status` is what the client received.
+    fn outcome(&self, status: u16) -> ClientOutcome {
+        match self.ignored_status.or(self.status).filter(|_| self.error.is_none()) {
+            None | Some(429 | 500..) => ClientOutcome::Failed,
+            Some(400..) => ClientOutcome::Rejected,
+            Some(_) if status >= 400 => ClientOutcome::Failed,
+            Some(_) => ClientOutcome::Served,
+        }
     }
 
     /// Whether the call is listed among the failures even if its client gets no error.
@@ -453,7 +484,12 @@ impl Stage {
 pub fn rejection(stage: &Stage, info: &ConnectionInfo, rejection: &Rejection) {
     let Rejection { request, refusal } = rejection;
     let Refusal { status, message, reason, response_type, .. } = refusal;
-    stage.metrics.handshakes.at(refusal.outcome()).increment(1);
+    match refusal.outcome() {
+        HandshakeOutcome::InvalidCredentials if refusal.is_denial => {
+            stage.metrics.on_denied(info.into());
+        }
+        outcome => stage.metrics.on_handshake(info.into(), outcome),
+    }
     if (400..500).contains(status) {
         let connect = stage.routes.connect().map(|connect| &**connect.metrics);
         connect.unwrap_or(&stage.metrics.unrouted).client_errors.increment(1);

@@ -4,17 +4,18 @@
 //! Label values are names from the configuration, so their number is limited. Series without a
 //! route have an empty `route` label, which Prometheus treats as absent.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use metrics::{Counter, Gauge, Histogram, SharedString};
 use posthorn_base::clock::epoch_ms;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 
 use crate::telemetry::callers::{CALLS_REJECTED, RejectionCause};
+use crate::telemetry::clients::{ClientCounters, ClientOutcome, Newcomer};
 use crate::telemetry::floods::{BATCH, FloodMeter};
 use crate::telemetry::metric_registry::{ByLabel, Label, Registry, Values, label};
 use crate::telemetry::publishes::Published;
-use crate::telemetry::route_totals::SharedTotals;
+use crate::telemetry::route_totals::{Field, SharedTotals};
 use crate::telemetry::series_owner::SeriesOwner;
 use crate::telemetry::striped_counter::StripedCounter;
 
@@ -28,6 +29,7 @@ const INTEGRATION_LATENCY: &str = "posthorn_api_integration_latency_seconds";
 const INTEGRATION_CALLS: &str = "posthorn_api_integration_calls_total";
 const CONNECTIONS: &str = "posthorn_api_client_connections";
 const HANDSHAKES: &str = "posthorn_api_handshakes_total";
+const CLIENTS: &str = "posthorn_api_clients_total";
 const POSTS: &str = "posthorn_api_posts_total";
 const PUBLISHES: &str = "posthorn_api_publishes_total";
 const FLOOD_MESSAGES: &str = "posthorn_api_flood_messages_total";
@@ -41,7 +43,8 @@ pub struct StageMetrics {
     pub connects: Counter,
     pub warnings: Counter,
     pub connections: Gauge,
-    pub handshakes: ByLabel<HandshakeOutcome, Counter>,
+    handshakes: ByLabel<HandshakeOutcome, Counter>,
+    pub clients: ClientCounters,
     pub calls_rejected: ByLabel<RejectionCause, Counter>,
     posts: ByLabel<Queued, StripedCounter>,
     publishes: ByLabel<Published, Counter>,
@@ -63,6 +66,8 @@ pub struct RouteMetrics {
     pub integration_errors: Counter,
     pub client_errors: Counter,
     pub execution_errors: Counter,
+    /// A function has returned a status of 500 or above that the route ignores. It has no series.
+    pub ignored_errors: Counter,
     pub integration_latency: Histogram,
     pub integration_calls: ByLabel<CallResult, Counter>,
 }
@@ -184,6 +189,16 @@ fn describe_outcomes(registry: &mut Registry, stage: &[LabelValues], route: &[La
         "Handshakes of new clients, by outcome. `backend_rejected`: `$connect` responded with a status \
          below 500. Excludes those that the node rejects before it looks at their stage.",
     );
+    let requests = and(stage, ("request", Values::Closed(vec!["handshake", "message"])));
+    registry.describe_counters(
+        CLIENTS,
+        and(&requests, ("outcome", Values::of::<ClientOutcome>())),
+        "Clients by the outcome of their requests. A node counts a client at most once a minute for \
+         each outcome. `rejected`: a refusal that is normal in small numbers, such as for an expired or \
+         missing token, an authorizer's denial, or a backend's 4xx. `failed`: any other error, or a \
+         function's `statusCode` of 500 or above. For unsuccessful handshakes, a client is an address \
+         and a `User-Agent`.",
+    );
     registry.describe_counters(
         INTEGRATION_CALLS,
         and(route, ("outcome", Values::of::<CallResult>())),
@@ -224,17 +239,28 @@ impl StageMetrics {
             }
         });
         let connects = metrics::counter!(CONNECTS, &labels[..]);
+        let of_stage = SharedTotals::of([api, stage, ""]);
+        let delivering = |name: &'static str, outcome: &str| {
+            let series = metrics::counter!(name, &with(&labels, &[("outcome", outcome)])[..]);
+            if outcome == "ok" {
+                of_stage.counter(series, |totals| &totals.deliveries)
+            } else {
+                series
+            }
+        };
         StageMetrics {
             connects: totals.counter(connects, |totals| &totals.received),
             warnings: metrics::counter!(WARNINGS, &labels[..]),
-            connections: metrics::gauge!(CONNECTIONS, &labels[..]),
+            connections: of_stage.gauge(metrics::gauge!(CONNECTIONS, &labels[..])),
             handshakes,
+            clients: ClientCounters::new(
+                [api, stage],
+                clients(&labels, "handshake", &of_stage),
+                clients(&labels, "message", &of_stage),
+            ),
             calls_rejected: counters(CALLS_REJECTED, &labels, "cause"),
-            posts: ByLabel::new(|outcome| {
-                let labels = with(&labels, &[("outcome", outcome)]);
-                StripedCounter::new(metrics::counter!(POSTS, &labels[..]))
-            }),
-            publishes: counters(PUBLISHES, &labels, "outcome"),
+            posts: ByLabel::new(|outcome| StripedCounter::new(delivering(POSTS, outcome))),
+            publishes: ByLabel::new(|outcome| delivering(PUBLISHES, outcome)),
             flood_messages: metrics::counter!(FLOOD_MESSAGES, &labels[..]),
             hot_group_publishes: metrics::counter!(HOT_GROUP_PUBLISHES, &labels[..]),
             unrouted: RouteMetrics::new(&labels, ""),
@@ -263,6 +289,19 @@ impl StageMetrics {
         }))
     }
 
+    pub fn on_handshake(&self, client: Newcomer<'_>, outcome: HandshakeOutcome) {
+        self.handshakes.at(outcome).increment(1);
+        if let Some(outcome) = outcome.for_client() {
+            self.clients.on_handshake(client, outcome);
+        }
+    }
+
+    /// An authorizer's function has denied a handshake. Its reason is unknown, and may be an expired token.
+    pub fn on_denied(&self, client: Newcomer<'_>) {
+        self.handshakes.at(HandshakeOutcome::InvalidCredentials).increment(1);
+        self.clients.on_handshake(client, ClientOutcome::Rejected);
+    }
+
     /// A client has sent a message. `meter` belongs to its connection.
     pub fn on_message(&self, meter: &mut FloodMeter) {
         if meter.on_message(epoch_ms) {
@@ -285,6 +324,27 @@ impl StageMetrics {
     }
 }
 
+impl HandshakeOutcome {
+    /// None if an operator has banned the client.
+    fn for_client(self) -> Option<ClientOutcome> {
+        match self {
+            Self::Accepted => Some(ClientOutcome::Served),
+            Self::Revoked | Self::Blocked => None,
+            Self::NoCredentials | Self::Expired | Self::BackendRejected => {
+                Some(ClientOutcome::Rejected)
+            }
+            Self::InvalidCredentials
+            | Self::Origin
+            | Self::Parameters
+            | Self::Throttled
+            | Self::StageFull
+            | Self::AuthorizerFailed
+            | Self::BackendFailed
+            | Self::Unavailable => Some(ClientOutcome::Failed),
+        }
+    }
+}
+
 impl RouteMetrics {
     fn new(labels: &Labels, route: &str) -> RouteMetrics {
         let with_route = with(labels, &[("route", route)]);
@@ -294,20 +354,41 @@ impl RouteMetrics {
         let totals = SharedTotals::of([api, stage, route]);
         let received =
             totals.counter(metrics::counter!(MESSAGES, &received[..]), |totals| &totals.received);
+        let sent = totals.counter(metrics::counter!(MESSAGES, &sent[..]), |totals| &totals.sent);
         let errors = |name: &'static str| {
             totals.counter(metrics::counter!(name, &with_route[..]), |totals| &totals.failures)
         };
         let latency = metrics::histogram!(INTEGRATION_LATENCY, &with_route[..]);
         RouteMetrics {
             messages_received: StripedCounter::new(received),
-            messages_sent: StripedCounter::new(metrics::counter!(MESSAGES, &sent[..])),
+            messages_sent: StripedCounter::new(sent),
             integration_errors: errors(INTEGRATION_ERRORS),
             client_errors: errors(CLIENT_ERRORS),
             execution_errors: errors(EXECUTION_ERRORS),
+            ignored_errors: totals.counter(Counter::noop(), |totals| &totals.failures),
             integration_latency: totals.latency(latency),
             integration_calls: counters(INTEGRATION_CALLS, &with_route, "outcome"),
         }
     }
+}
+
+fn clients(
+    labels: &Labels,
+    request: &str,
+    totals: &Arc<SharedTotals>,
+) -> ByLabel<ClientOutcome, Counter> {
+    ByLabel::new(|outcome| {
+        let field: Field = match (request, outcome) {
+            ("handshake", "served") => |totals| &totals.handshake_clients.served,
+            ("handshake", "rejected") => |totals| &totals.handshake_clients.rejected,
+            ("handshake", _) => |totals| &totals.handshake_clients.failed,
+            (_, "served") => |totals| &totals.message_clients.served,
+            (_, "rejected") => |totals| &totals.message_clients.rejected,
+            (_, _) => |totals| &totals.message_clients.failed,
+        };
+        let labels = with(labels, &[("request", request), ("outcome", outcome)]);
+        totals.counter(metrics::counter!(CLIENTS, &labels[..]), field)
+    })
 }
 
 /// One counter for each value of a further label.

@@ -6,6 +6,7 @@ mod apis;
 mod arithmetic;
 mod callers;
 mod cells;
+mod clients;
 mod deployments;
 mod fabric;
 mod floods;
@@ -33,6 +34,7 @@ pub use apis::{CallResult, HandshakeOutcome, LazyRouteMetrics, RouteMetrics, Sta
 pub use arithmetic::{ARITHMETIC, Equation};
 pub use callers::{ConnectionRefused, ListenerMetrics, RejectionCause, RevocationCause};
 pub use cells::{CellMetrics, CellOutcome};
+pub use clients::{ClientCounters, ClientOutcome, Newcomer};
 pub use deployments::{show_deployed_stages, show_deployment_memory, show_deployment_problems};
 pub use fabric::{Direction, FabricMetrics, Purpose, RefusalCause};
 pub use floods::{FloodMeter, HotGroups};
@@ -42,7 +44,7 @@ pub use log::{LogError, LogGuard, check_log, reload_log, start_log};
 pub use log_limit::AUDIT;
 pub use metric_registry::{ByLabel, Exporter, GaugeGuard, Label, Registry, Series, Values};
 pub use metrics::*;
-pub use route_totals::{RouteId, RouteTotals, route_totals};
+pub use route_totals::{ClientTotals, RouteId, RouteTotals, route_totals};
 pub use series_owner::SeriesOwner;
 pub use span_export::{SpanExportError, SpanMetrics, SpanSender};
 pub use spans::{

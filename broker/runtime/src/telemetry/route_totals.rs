@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use metrics::{Counter, CounterFn, Histogram, HistogramFn};
+use metrics::{Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn};
 use parking_lot::Mutex;
 
 use crate::telemetry::striped_counter;
@@ -18,21 +18,40 @@ static ALL: Mutex<BTreeMap<RouteId, Weak<SharedTotals>>> = Mutex::new(BTreeMap::
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct RouteTotals<N = u64> {
     pub received: N,
+    pub sent: N,
     pub failures: N,
     pub calls: N,
     pub calls_us: N,
     /// Handshakes count for `$connect`, even in a stage without that route.
     pub accepted_handshakes: N,
     pub rejected_handshakes: N,
+    /// This field and the following ones describe a stage, and count for its empty route key.
+    pub connections: N,
+    /// Successful posts and publishes.
+    pub deliveries: N,
+    pub handshake_clients: ClientTotals<N>,
+    pub message_clients: ClientTotals<N>,
+}
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct ClientTotals<N = u64> {
+    pub served: N,
+    pub rejected: N,
+    pub failed: N,
 }
 
 pub(super) type SharedTotals = RouteTotals<AtomicU64>;
-type Field = fn(&SharedTotals) -> &AtomicU64;
+pub(super) type Field = fn(&SharedTotals) -> &AtomicU64;
 
 struct TotalledCounter {
     series: Counter,
     totals: Arc<SharedTotals>,
     field: Field,
+}
+
+struct TotalledConnections {
+    series: Gauge,
+    totals: Arc<SharedTotals>,
 }
 
 struct TotalledLatency {
@@ -46,9 +65,43 @@ pub fn route_totals() -> BTreeMap<RouteId, RouteTotals> {
     let mut all = ALL.lock();
     all.retain(|_, totals| totals.strong_count() > 0);
     all.iter()
-        .filter_map(|(id, totals)| Some((id.clone(), totals.upgrade()?.read())))
+        .filter_map(|(id, totals)| Some((id, totals.upgrade()?.read())))
         .filter(|(_, totals)| *totals != RouteTotals::default())
+        .map(|(id, totals)| (id.clone(), totals))
         .collect()
+}
+
+impl RouteTotals {
+    /// The growth of the counters, with the current number of connections.
+    #[must_use]
+    pub fn since(&self, before: &RouteTotals) -> RouteTotals {
+        // A route that was removed and added again has begun at zero.
+        let growth = |now: &u64, before: &u64| now.checked_sub(*before).unwrap_or(*now);
+        RouteTotals { connections: self.connections, ..self.combine(before, growth) }
+    }
+}
+
+impl<N> RouteTotals<N> {
+    fn combine(&self, other: &Self, with: impl Fn(&N, &N) -> u64) -> RouteTotals {
+        let clients = |own: &ClientTotals<N>, other: &ClientTotals<N>| ClientTotals {
+            served: with(&own.served, &other.served),
+            rejected: with(&own.rejected, &other.rejected),
+            failed: with(&own.failed, &other.failed),
+        };
+        RouteTotals {
+            received: with(&self.received, &other.received),
+            sent: with(&self.sent, &other.sent),
+            failures: with(&self.failures, &other.failures),
+            calls: with(&self.calls, &other.calls),
+            calls_us: with(&self.calls_us, &other.calls_us),
+            accepted_handshakes: with(&self.accepted_handshakes, &other.accepted_handshakes),
+            rejected_handshakes: with(&self.rejected_handshakes, &other.rejected_handshakes),
+            connections: with(&self.connections, &other.connections),
+            deliveries: with(&self.deliveries, &other.deliveries),
+            handshake_clients: clients(&self.handshake_clients, &other.handshake_clients),
+            message_clients: clients(&self.message_clients, &other.message_clients),
+        }
+    }
 }
 
 impl SharedTotals {
@@ -70,15 +123,13 @@ impl SharedTotals {
         Histogram::from_arc(Arc::new(TotalledLatency { series, totals: self.clone() }))
     }
 
+    /// A gauge that also changes the field `connections`.
+    pub(super) fn gauge(self: &Arc<Self>, series: Gauge) -> Gauge {
+        Gauge::from_arc(Arc::new(TotalledConnections { series, totals: self.clone() }))
+    }
+
     fn read(&self) -> RouteTotals {
-        RouteTotals {
-            received: self.received.load(Ordering::Relaxed),
-            failures: self.failures.load(Ordering::Relaxed),
-            calls: self.calls.load(Ordering::Relaxed),
-            calls_us: self.calls_us.load(Ordering::Relaxed),
-            accepted_handshakes: self.accepted_handshakes.load(Ordering::Relaxed),
-            rejected_handshakes: self.rejected_handshakes.load(Ordering::Relaxed),
-        }
+        self.combine(self, |total, _| total.load(Ordering::Relaxed))
     }
 }
 
@@ -91,6 +142,23 @@ impl CounterFn for TotalledCounter {
     fn absolute(&self, value: u64) {
         self.series.absolute(value);
         (self.field)(&self.totals).fetch_max(value, Ordering::Relaxed);
+    }
+}
+
+impl GaugeFn for TotalledConnections {
+    fn increment(&self, value: f64) {
+        self.series.increment(value);
+        self.totals.connections.fetch_add(value as u64, Ordering::Relaxed);
+    }
+
+    fn decrement(&self, value: f64) {
+        self.series.decrement(value);
+        self.totals.connections.fetch_sub(value as u64, Ordering::Relaxed);
+    }
+
+    fn set(&self, value: f64) {
+        self.series.set(value);
+        self.totals.connections.store(value as u64, Ordering::Relaxed);
     }
 }
 

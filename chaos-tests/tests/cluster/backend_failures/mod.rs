@@ -1,6 +1,7 @@
 //! The effects of a failing or slow backend on clients, backends and operators.
 
 mod faults;
+mod health;
 mod table;
 
 use std::sync::atomic::{AtomicUsize, Ordering};

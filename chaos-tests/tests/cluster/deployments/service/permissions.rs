@@ -6,7 +6,7 @@ use posthorn_chaos::deployments::{Deployer, ask, document, granting, rejected, s
 use posthorn_chaos::management::Management;
 use posthorn_chaos::server::{Reply, Server};
 use posthorn_chaos::{authorized, eventually};
-use posthorn_proto::v1::{DeployRequest, GetDiagnosticsRequest, ListApisRequest};
+use posthorn_proto::v1::{DeployRequest, GetDiagnosticsRequest, GetTrafficRequest, ListApisRequest};
 use serde_json::{Value, json};
 
 use super::{TWO_STAGES, calling, status, with};
@@ -81,13 +81,20 @@ async fn only_the_permission_deploy_shows_the_secrets_of_a_document() {
     assert_eq!(apis.apis[0].stages.len(), 2);
     let bundle = admin.get_diagnostics(authorized(TOKEN, GetDiagnosticsRequest::default())).await;
     let mut shown = Vec::from_iter(bundle.unwrap().into_inner().files.into_values());
+    let traffic_of = |api: &str| GetTrafficRequest { api_id: api.into() };
     for (token, stages) in [("admin", 2), ("operator", 2), ("viewer", 2), ("tester", 1)] {
         let seen = team.with_token(token).get("chat", 1).await.unwrap();
         let masked: Value = seen.masked_document.parse().unwrap();
         assert_eq!(masked["apis"]["chat"]["stages"].as_object().unwrap().len(), stages, "{token}");
         let listed = team.with_token(token).api("chat").await;
         assert_eq!((listed.may_deploy, listed.stages.len()), (false, stages), "{token}");
+        let traffic = admin.get_traffic(authorized(token, traffic_of("chat"))).await.unwrap();
+        assert_eq!(traffic.into_inner().stages.len(), stages, "{token}");
         shown.push(format!("{seen:?} {listed:?}"));
+    }
+    for (token, api) in [("neighbor", "chat"), ("viewer", "shop"), ("backend", "chat")] {
+        let denied = admin.get_traffic(authorized(token, traffic_of(api))).await.unwrap_err();
+        assert_eq!(denied.code(), tonic::Code::PermissionDenied, "{token}");
     }
     rejected(team.with_token("backend").get("chat", 1).await, "PERMISSION_DENIED");
     shown.push(format!("{apis:?} {:?}", status(&cluster, 0).await));

@@ -90,7 +90,7 @@ fn valid_request(method: &str) -> Value {
             json!({ "apiId": "dev", "stage": "dev", "userId": "nobody", "durationS": 1, "issuedBeforeS": 1 })
         }
         "LiftBan" => json!({ "apiId": "dev", "stage": "dev", "blockedUserId": "nobody" }),
-        "CreateClientToken" => json!({ "apiId": "dev" }),
+        "CreateClientToken" | "GetTraffic" => json!({ "apiId": "dev" }),
         // The only node must stay.
         "DrainNode" | "RemoveNode" => json!({ "nodeId": 7 }),
         _ => panic!("add a valid request for {method}"),

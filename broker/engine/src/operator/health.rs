@@ -1,0 +1,108 @@
+//! Decides whether a stage fails its clients. The alert `PosthornStageFails` has the same conditions.
+
+use posthorn_proto::cluster::v1::{ClientCounts, StageCount};
+use posthorn_proto::v1::ClientHealth;
+
+/// In five minutes, one client counts five or six times.
+const SEVERAL_FAILED: u64 = 8;
+/// A few forgotten browser tabs with expired tokens stay below this in five minutes.
+const MANY_UNSERVED: u64 = 51;
+
+/// One client's handshakes can reach every node. So a single node must have seen several clients.
+pub(super) fn of_handshakes(nodes: &[StageCount]) -> ClientHealth {
+    let counts = || nodes.iter().filter_map(|node| node.handshakes);
+    let total = sum(counts());
+    let is_failing = is_dead(total) || counts().any(|own| is_widespread(total, own));
+    health(total, is_failing)
+}
+
+/// The clients of a stage that delivers posts may have no reason to send anything.
+pub(super) fn of_messages(nodes: &[StageCount]) -> ClientHealth {
+    let total = sum(nodes.iter().filter_map(|node| node.messages));
+    let has_deliveries = nodes.iter().any(|node| node.has_deliveries);
+    health(total, is_dead(total) && !has_deliveries || is_widespread(total, total))
+}
+
+fn sum(counts: impl Iterator<Item = ClientCounts>) -> ClientCounts {
+    let mut total = ClientCounts::default();
+    for own in counts {
+        total.served += own.served;
+        total.rejected += own.rejected;
+        total.failed += own.failed;
+        total.rejected_in_five_minutes += own.rejected_in_five_minutes;
+        total.failed_in_five_minutes += own.failed_in_five_minutes;
+    }
+    total
+}
+
+/// Without any success, one client is enough.
+fn is_dead(total: ClientCounts) -> bool {
+    total.served == 0 && has_failures(total)
+}
+
+fn has_failures(ClientCounts { served, rejected, failed, .. }: ClientCounts) -> bool {
+    failed * 10 > served + rejected + failed
+}
+
+/// `total` gives the share of the clients, and `distinct` their number.
+fn is_widespread(total: ClientCounts, distinct: ClientCounts) -> bool {
+    let are_most_unserved = total.rejected + total.failed > 3 * total.served;
+    let failed = distinct.failed_in_five_minutes;
+    has_failures(total) && failed >= SEVERAL_FAILED
+        || are_most_unserved && failed + distinct.rejected_in_five_minutes >= MANY_UNSERVED
+}
+
+fn health(total: ClientCounts, is_failing: bool) -> ClientHealth {
+    let ClientCounts { served, rejected, failed, .. } = total;
+    ClientHealth { served, rejected, failed, is_failing }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node at which these clients have been active in each minute.
+    fn node([served, rejected, failed]: [u64; 3]) -> StageCount {
+        let counts = Some(ClientCounts {
+            served: 2 * served,
+            rejected: 2 * rejected,
+            failed: 2 * failed,
+            rejected_in_five_minutes: 5 * rejected,
+            failed_in_five_minutes: 5 * failed,
+        });
+        StageCount { handshakes: counts, messages: counts, ..StageCount::default() }
+    }
+
+    #[test]
+    fn a_stage_fails_if_several_clients_suffer_or_nothing_works() {
+        for (clients, is_failing) in [
+            ([0, 0, 0], false),
+            ([3, 0, 1], false),
+            ([3, 0, 2], true),
+            ([100, 0, 11], false),
+            ([100, 0, 12], true),
+            ([0, 0, 1], true),
+            ([0, 10, 0], false),
+            ([0, 11, 0], true),
+            ([100, 300, 0], false),
+            ([100, 301, 0], true),
+        ] {
+            let nodes = [node(clients)];
+            assert_eq!(of_handshakes(&nodes).is_failing, is_failing, "{clients:?}");
+            assert_eq!(of_messages(&nodes).is_failing, is_failing, "{clients:?}");
+        }
+    }
+
+    #[test]
+    fn one_client_can_fail_its_handshakes_at_all_nodes_but_not_its_messages() {
+        let nodes = [node([1, 0, 1]), node([1, 0, 1]), node([1, 0, 1])];
+        assert!(!of_handshakes(&nodes).is_failing);
+        assert!(of_messages(&nodes).is_failing);
+    }
+
+    #[test]
+    fn one_clients_nonsense_does_not_fail_a_stage_that_only_delivers_posts() {
+        let nodes = [node([0, 0, 1]), StageCount { has_deliveries: true, ..node([0, 0, 0]) }];
+        assert!(!of_messages(&nodes).is_failing);
+    }
+}

@@ -1,0 +1,129 @@
+//! Counts the clients of a stage whose requests succeed or fail.
+//!
+//! A share of failed requests cannot tell an outage from one client that floods a stage with
+//! nonsense. So a client counts at most once a minute for each outcome.
+
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use metrics::Counter;
+use posthorn_base::clock::epoch_ms;
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::ConnectionId;
+
+use crate::telemetry::metric_registry::{ByLabel, label};
+
+/// About a million bits. With 150,000 active clients, 7 % of them find their bit taken.
+const WORDS: usize = 1 << 14;
+
+static COUNTED: CountedClients = CountedClients::new();
+
+label! {
+    /// The result of a client's request.
+    ClientOutcome {
+        Served => "served",
+        /// A refusal that is normal in small numbers, such as for an expired token.
+        Rejected => "rejected",
+        Failed => "failed",
+    }
+}
+
+/// The counters of one stage.
+#[derive(Clone)]
+pub struct ClientCounters {
+    /// A hash of the stage's names.
+    stage: u64,
+    handshakes: ByLabel<ClientOutcome, Counter>,
+    messages: ByLabel<ClientOutcome, Counter>,
+}
+
+/// Identifies a client that has no connection yet.
+#[derive(Clone, Copy, Hash)]
+pub struct Newcomer<'a> {
+    pub ip: IpAddr,
+    /// Distinguishes some of the clients behind one proxy.
+    pub user_agent: Option<&'a str>,
+}
+
+/// Has one bit for each client that was counted in this minute. A collision can hide a client for a
+/// minute, but never counts one twice.
+struct CountedClients {
+    minute: AtomicU64,
+    bits: [AtomicU64; WORDS],
+}
+
+impl ClientCounters {
+    pub(super) fn new(
+        names: [&str; 2],
+        handshakes: ByLabel<ClientOutcome, Counter>,
+        messages: ByLabel<ClientOutcome, Counter>,
+    ) -> ClientCounters {
+        ClientCounters { stage: hash(names), handshakes, messages }
+    }
+
+    /// Each accepted handshake is a new client.
+    pub(super) fn on_handshake(&self, client: Newcomer<'_>, outcome: ClientOutcome) {
+        let key = (self.stage, client, outcome as u8);
+        if outcome == ClientOutcome::Served || COUNTED.insert(key, epoch_ms()) {
+            self.handshakes.at(outcome).increment(1);
+        }
+    }
+
+    pub fn on_message(&self, connection: ConnectionId, outcome: ClientOutcome) {
+        if COUNTED.insert((connection, outcome as u8), epoch_ms()) {
+            self.messages.at(outcome).increment(1);
+        }
+    }
+}
+
+impl<'a> From<&'a ConnectionInfo> for Newcomer<'a> {
+    fn from(info: &'a ConnectionInfo) -> Newcomer<'a> {
+        Newcomer { ip: info.source_ip, user_agent: info.user_agent.as_deref() }
+    }
+}
+
+impl CountedClients {
+    #[expect(clippy::large_stack_arrays, reason = "the array is the value of a static")]
+    const fn new() -> CountedClients {
+        CountedClients { minute: AtomicU64::new(0), bits: [const { AtomicU64::new(0) }; WORDS] }
+    }
+
+    /// Returns whether the key is new in this minute.
+    fn insert(&self, key: impl Hash, now_ms: u64) -> bool {
+        let minute = now_ms / 60_000;
+        // Threads read before they write, so that they can share the cache lines.
+        if self.minute.load(Ordering::Relaxed) != minute
+            && self.minute.swap(minute, Ordering::Relaxed) != minute
+        {
+            self.bits.iter().for_each(|word| word.store(0, Ordering::Relaxed));
+        }
+        let hash = hash((key, minute));
+        let word = &self.bits[(hash >> 6) as usize % WORDS];
+        let bit = 1 << (hash % 64);
+        word.load(Ordering::Relaxed) & bit == 0 && word.fetch_or(bit, Ordering::Relaxed) & bit == 0
+    }
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_client_counts_once_a_minute_even_at_a_large_node() {
+        static COUNTED: CountedClients = CountedClients::new();
+        let count =
+            |now_ms| (0..150_000_u32).filter(|client| COUNTED.insert(client, now_ms)).count();
+        for minute in 1..4 {
+            let counted = count(minute * 60_000);
+            assert!((138_000..=150_000).contains(&counted), "{counted}");
+            assert_eq!(count(minute * 60_000 + 59_999), 0);
+        }
+    }
+}
