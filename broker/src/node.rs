@@ -3,6 +3,7 @@
 mod control_plane;
 mod drain;
 mod files;
+mod runbook;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -266,6 +267,7 @@ impl Node {
         calls.spawn(tokio::time::timeout(API_DELAY_MAX, cancelled(&asking)).then(|_| accepting));
         let metrics = gateway.metrics().admin.clone();
         let admin = Admin::new(&config.admin, operator.clone(), exporter, callers, page, metrics);
+        let admin = admin.with_runbook(runbook::page);
         background.spawn(admin.serve(admin_listener, shares.admin, cancelled(&all)));
 
         let (drain, low) = (drain::Shell::new(&config, &gateway, &consensus), OnceLock::new());

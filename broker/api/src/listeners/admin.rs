@@ -1,4 +1,4 @@
-//! The admin listener: metrics, liveness, readiness and the console.
+//! The admin listener: metrics, liveness, readiness, the runbook and the console.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use posthorn_api_gateway::address::is_local_host;
 use posthorn_config::node::AdminSettings;
@@ -57,6 +57,13 @@ impl Admin {
             .with_state(Desk { operator, exporter, callers, is_anonymous, is_local })
             .merge(console.unwrap_or_default());
         Admin { router, metrics }
+    }
+
+    /// Serves this HTML at `/runbook`. It is a page of the manual, so it needs no credential.
+    #[must_use]
+    pub fn with_runbook(mut self, page: fn() -> &'static str) -> Admin {
+        self.router = self.router.route("/runbook", get(move || async move { Html(page()) }));
+        self
     }
 
     /// Serves until `stop` resolves. `sockets_max` is the listener's share of the process's open
