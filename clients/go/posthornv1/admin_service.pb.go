@@ -3053,9 +3053,17 @@ type StageSummary struct {
 	// Human-readable descriptions of how clients are authorized.
 	Authorizers []string `protobuf:"bytes,4,rep,name=authorizers,proto3" json:"authorizers,omitempty"`
 	// A stage without the route `$connect` has its handshakes under that key.
-	Routes        []*RouteSummary `protobuf:"bytes,5,rep,name=routes,proto3" json:"routes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Routes []*RouteSummary `protobuf:"bytes,5,rep,name=routes,proto3" json:"routes,omitempty"`
+	// The open connections at all nodes.
+	Connections uint64 `protobuf:"varint,6,opt,name=connections,proto3" json:"connections,omitempty"`
+	// How new clients have fared in the last two minutes.
+	Handshakes *ClientHealth `protobuf:"bytes,7,opt,name=handshakes,proto3" json:"handshakes,omitempty"`
+	// How clients that sent messages have fared in the last two minutes.
+	Messages *ClientHealth `protobuf:"bytes,8,opt,name=messages,proto3" json:"messages,omitempty"`
+	// The messages of the last five to six minutes that matched no route.
+	UnroutedMessages uint64 `protobuf:"varint,9,opt,name=unrouted_messages,json=unroutedMessages,proto3" json:"unrouted_messages,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *StageSummary) Reset() {
@@ -3123,6 +3131,108 @@ func (x *StageSummary) GetRoutes() []*RouteSummary {
 	return nil
 }
 
+func (x *StageSummary) GetConnections() uint64 {
+	if x != nil {
+		return x.Connections
+	}
+	return 0
+}
+
+func (x *StageSummary) GetHandshakes() *ClientHealth {
+	if x != nil {
+		return x.Handshakes
+	}
+	return nil
+}
+
+func (x *StageSummary) GetMessages() *ClientHealth {
+	if x != nil {
+		return x.Messages
+	}
+	return nil
+}
+
+func (x *StageSummary) GetUnroutedMessages() uint64 {
+	if x != nil {
+		return x.UnroutedMessages
+	}
+	return 0
+}
+
+// The recent growth of `posthorn_api_clients_total` at all nodes. A client counts at most once a minute for each
+// outcome, however many requests it makes.
+type ClientHealth struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Clients whose request succeeded.
+	Served uint64 `protobuf:"varint,1,opt,name=served,proto3" json:"served,omitempty"`
+	// Clients that got a refusal that is normal in small numbers, such as for an expired token.
+	Rejected uint64 `protobuf:"varint,2,opt,name=rejected,proto3" json:"rejected,omitempty"`
+	// Clients whose request failed.
+	Failed uint64 `protobuf:"varint,3,opt,name=failed,proto3" json:"failed,omitempty"`
+	// Whether these numbers meet the condition of the alert `PosthornStageFails`, which also waits for three minutes.
+	IsFailing     bool `protobuf:"varint,4,opt,name=is_failing,json=isFailing,proto3" json:"is_failing,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClientHealth) Reset() {
+	*x = ClientHealth{}
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClientHealth) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClientHealth) ProtoMessage() {}
+
+func (x *ClientHealth) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClientHealth.ProtoReflect.Descriptor instead.
+func (*ClientHealth) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *ClientHealth) GetServed() uint64 {
+	if x != nil {
+		return x.Served
+	}
+	return 0
+}
+
+func (x *ClientHealth) GetRejected() uint64 {
+	if x != nil {
+		return x.Rejected
+	}
+	return 0
+}
+
+func (x *ClientHealth) GetFailed() uint64 {
+	if x != nil {
+		return x.Failed
+	}
+	return 0
+}
+
+func (x *ClientHealth) GetIsFailing() bool {
+	if x != nil {
+		return x.IsFailing
+	}
+	return false
+}
+
 type RouteSummary struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	Key             string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -3134,6 +3244,7 @@ type RouteSummary struct {
 	// The number of requests at all nodes in the last five to six minutes.
 	Requests uint64 `protobuf:"varint,6,opt,name=requests,proto3" json:"requests,omitempty"`
 	// Requests that were rejected, whose call failed, or whose integration responded with a status of 400 or above.
+	// A function that returns a `statusCode` of 500 or above also counts if the route ignores that status.
 	Failures uint64 `protobuf:"varint,7,opt,name=failures,proto3" json:"failures,omitempty"`
 	// The mean time that the integration took. Absent without calls.
 	LatencyMs     *float64 `protobuf:"fixed64,8,opt,name=latency_ms,json=latencyMs,proto3,oneof" json:"latency_ms,omitempty"`
@@ -3143,7 +3254,7 @@ type RouteSummary struct {
 
 func (x *RouteSummary) Reset() {
 	*x = RouteSummary{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3155,7 +3266,7 @@ func (x *RouteSummary) String() string {
 func (*RouteSummary) ProtoMessage() {}
 
 func (x *RouteSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3168,7 +3279,7 @@ func (x *RouteSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteSummary.ProtoReflect.Descriptor instead.
 func (*RouteSummary) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{32}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RouteSummary) GetKey() string {
@@ -3227,6 +3338,274 @@ func (x *RouteSummary) GetLatencyMs() float64 {
 	return 0
 }
 
+type GetTrafficRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ApiId         string                 `protobuf:"bytes,1,opt,name=api_id,json=apiId,proto3" json:"api_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetTrafficRequest) Reset() {
+	*x = GetTrafficRequest{}
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetTrafficRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetTrafficRequest) ProtoMessage() {}
+
+func (x *GetTrafficRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetTrafficRequest.ProtoReflect.Descriptor instead.
+func (*GetTrafficRequest) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *GetTrafficRequest) GetApiId() string {
+	if x != nil {
+		return x.ApiId
+	}
+	return ""
+}
+
+type GetTrafficResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stages []*StageTraffic        `protobuf:"bytes,1,rep,name=stages,proto3" json:"stages,omitempty"`
+	// Nodes that did not respond in time, or whose release does not record traffic. Their traffic is not counted.
+	MissingNodeIds []uint32 `protobuf:"varint,2,rep,packed,name=missing_node_ids,json=missingNodeIds,proto3" json:"missing_node_ids,omitempty"`
+	// The length of the interval that each point covers, in seconds.
+	IntervalS     uint32 `protobuf:"varint,3,opt,name=interval_s,json=intervalS,proto3" json:"interval_s,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetTrafficResponse) Reset() {
+	*x = GetTrafficResponse{}
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetTrafficResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetTrafficResponse) ProtoMessage() {}
+
+func (x *GetTrafficResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetTrafficResponse.ProtoReflect.Descriptor instead.
+func (*GetTrafficResponse) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *GetTrafficResponse) GetStages() []*StageTraffic {
+	if x != nil {
+		return x.Stages
+	}
+	return nil
+}
+
+func (x *GetTrafficResponse) GetMissingNodeIds() []uint32 {
+	if x != nil {
+		return x.MissingNodeIds
+	}
+	return nil
+}
+
+func (x *GetTrafficResponse) GetIntervalS() uint32 {
+	if x != nil {
+		return x.IntervalS
+	}
+	return 0
+}
+
+type StageTraffic struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The oldest point is first. An interval without connections or requests has no point.
+	Points        []*TrafficPoint `protobuf:"bytes,2,rep,name=points,proto3" json:"points,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StageTraffic) Reset() {
+	*x = StageTraffic{}
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StageTraffic) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StageTraffic) ProtoMessage() {}
+
+func (x *StageTraffic) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StageTraffic.ProtoReflect.Descriptor instead.
+func (*StageTraffic) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *StageTraffic) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *StageTraffic) GetPoints() []*TrafficPoint {
+	if x != nil {
+		return x.Points
+	}
+	return nil
+}
+
+// The traffic of a stage during one interval.
+type TrafficPoint struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The end of the interval, in milliseconds since 1970-01-01 UTC.
+	EndMs int64 `protobuf:"varint,1,opt,name=end_ms,json=endMs,proto3" json:"end_ms,omitempty"`
+	// The open connections at the end of the interval.
+	Connections uint64 `protobuf:"varint,2,opt,name=connections,proto3" json:"connections,omitempty"`
+	// Handshakes of new clients, whatever their outcome.
+	Handshakes uint64 `protobuf:"varint,3,opt,name=handshakes,proto3" json:"handshakes,omitempty"`
+	// Messages from clients.
+	MessagesReceived uint64 `protobuf:"varint,4,opt,name=messages_received,json=messagesReceived,proto3" json:"messages_received,omitempty"`
+	// Replies, error messages and posts to clients.
+	MessagesSent uint64 `protobuf:"varint,5,opt,name=messages_sent,json=messagesSent,proto3" json:"messages_sent,omitempty"`
+	// Requests that failed, as in `RouteSummary.failures`, and messages that matched no route.
+	Errors uint64 `protobuf:"varint,6,opt,name=errors,proto3" json:"errors,omitempty"`
+	// Calls of integrations.
+	Calls uint64 `protobuf:"varint,7,opt,name=calls,proto3" json:"calls,omitempty"`
+	// The sum of the durations of these calls, in seconds. Divide it by `calls` to get the mean.
+	CallsS        float64 `protobuf:"fixed64,8,opt,name=calls_s,json=callsS,proto3" json:"calls_s,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TrafficPoint) Reset() {
+	*x = TrafficPoint{}
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TrafficPoint) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TrafficPoint) ProtoMessage() {}
+
+func (x *TrafficPoint) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TrafficPoint.ProtoReflect.Descriptor instead.
+func (*TrafficPoint) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *TrafficPoint) GetEndMs() int64 {
+	if x != nil {
+		return x.EndMs
+	}
+	return 0
+}
+
+func (x *TrafficPoint) GetConnections() uint64 {
+	if x != nil {
+		return x.Connections
+	}
+	return 0
+}
+
+func (x *TrafficPoint) GetHandshakes() uint64 {
+	if x != nil {
+		return x.Handshakes
+	}
+	return 0
+}
+
+func (x *TrafficPoint) GetMessagesReceived() uint64 {
+	if x != nil {
+		return x.MessagesReceived
+	}
+	return 0
+}
+
+func (x *TrafficPoint) GetMessagesSent() uint64 {
+	if x != nil {
+		return x.MessagesSent
+	}
+	return 0
+}
+
+func (x *TrafficPoint) GetErrors() uint64 {
+	if x != nil {
+		return x.Errors
+	}
+	return 0
+}
+
+func (x *TrafficPoint) GetCalls() uint64 {
+	if x != nil {
+		return x.Calls
+	}
+	return 0
+}
+
+func (x *TrafficPoint) GetCallsS() float64 {
+	if x != nil {
+		return x.CallsS
+	}
+	return 0
+}
+
 type GetDiagnosticsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint32                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -3236,7 +3615,7 @@ type GetDiagnosticsRequest struct {
 
 func (x *GetDiagnosticsRequest) Reset() {
 	*x = GetDiagnosticsRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3248,7 +3627,7 @@ func (x *GetDiagnosticsRequest) String() string {
 func (*GetDiagnosticsRequest) ProtoMessage() {}
 
 func (x *GetDiagnosticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3261,7 +3640,7 @@ func (x *GetDiagnosticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDiagnosticsRequest.ProtoReflect.Descriptor instead.
 func (*GetDiagnosticsRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{33}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetDiagnosticsRequest) GetNodeId() uint32 {
@@ -3283,7 +3662,7 @@ type GetDiagnosticsResponse struct {
 
 func (x *GetDiagnosticsResponse) Reset() {
 	*x = GetDiagnosticsResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3295,7 +3674,7 @@ func (x *GetDiagnosticsResponse) String() string {
 func (*GetDiagnosticsResponse) ProtoMessage() {}
 
 func (x *GetDiagnosticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3308,7 +3687,7 @@ func (x *GetDiagnosticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDiagnosticsResponse.ProtoReflect.Descriptor instead.
 func (*GetDiagnosticsResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{34}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GetDiagnosticsResponse) GetFiles() map[string]string {
@@ -3336,7 +3715,7 @@ type TailRequest struct {
 
 func (x *TailRequest) Reset() {
 	*x = TailRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[35]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3348,7 +3727,7 @@ func (x *TailRequest) String() string {
 func (*TailRequest) ProtoMessage() {}
 
 func (x *TailRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[35]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3361,7 +3740,7 @@ func (x *TailRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TailRequest.ProtoReflect.Descriptor instead.
 func (*TailRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{35}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *TailRequest) GetConnectionId() string {
@@ -3413,7 +3792,7 @@ type TailResponse struct {
 
 func (x *TailResponse) Reset() {
 	*x = TailResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[36]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3425,7 +3804,7 @@ func (x *TailResponse) String() string {
 func (*TailResponse) ProtoMessage() {}
 
 func (x *TailResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[36]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3438,7 +3817,7 @@ func (x *TailResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TailResponse.ProtoReflect.Descriptor instead.
 func (*TailResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{36}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *TailResponse) GetAtMs() int64 {
@@ -3761,13 +4140,25 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x06api_id\x18\x01 \x01(\tR\x05apiId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12<\n" +
 	"\x1aroute_selection_expression\x18\x03 \x01(\tR\x18routeSelectionExpression\x121\n" +
-	"\x06stages\x18\x04 \x03(\v2\x19.posthorn.v1.StageSummaryR\x06stages\"\xa5\x01\n" +
+	"\x06stages\x18\x04 \x03(\v2\x19.posthorn.v1.StageSummaryR\x06stages\"\xe6\x02\n" +
 	"\fStageSummary\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04urls\x18\x02 \x03(\tR\x04urls\x12\x18\n" +
 	"\aclients\x18\x03 \x03(\tR\aclients\x12 \n" +
 	"\vauthorizers\x18\x04 \x03(\tR\vauthorizers\x121\n" +
-	"\x06routes\x18\x05 \x03(\v2\x19.posthorn.v1.RouteSummaryR\x06routes\"\xa4\x02\n" +
+	"\x06routes\x18\x05 \x03(\v2\x19.posthorn.v1.RouteSummaryR\x06routes\x12 \n" +
+	"\vconnections\x18\x06 \x01(\x04R\vconnections\x129\n" +
+	"\n" +
+	"handshakes\x18\a \x01(\v2\x19.posthorn.v1.ClientHealthR\n" +
+	"handshakes\x125\n" +
+	"\bmessages\x18\b \x01(\v2\x19.posthorn.v1.ClientHealthR\bmessages\x12+\n" +
+	"\x11unrouted_messages\x18\t \x01(\x04R\x10unroutedMessages\"y\n" +
+	"\fClientHealth\x12\x16\n" +
+	"\x06served\x18\x01 \x01(\x04R\x06served\x12\x1a\n" +
+	"\brejected\x18\x02 \x01(\x04R\brejected\x12\x16\n" +
+	"\x06failed\x18\x03 \x01(\x04R\x06failed\x12\x1d\n" +
+	"\n" +
+	"is_failing\x18\x04 \x01(\bR\tisFailing\"\xa4\x02\n" +
 	"\fRouteSummary\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12%\n" +
 	"\x0eintegration_id\x18\x02 \x01(\tR\rintegrationId\x12)\n" +
@@ -3779,7 +4170,28 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\bfailures\x18\a \x01(\x04R\bfailures\x12\"\n" +
 	"\n" +
 	"latency_ms\x18\b \x01(\x01H\x00R\tlatencyMs\x88\x01\x01B\r\n" +
-	"\v_latency_ms\"0\n" +
+	"\v_latency_ms\"*\n" +
+	"\x11GetTrafficRequest\x12\x15\n" +
+	"\x06api_id\x18\x01 \x01(\tR\x05apiId\"\x90\x01\n" +
+	"\x12GetTrafficResponse\x121\n" +
+	"\x06stages\x18\x01 \x03(\v2\x19.posthorn.v1.StageTrafficR\x06stages\x12(\n" +
+	"\x10missing_node_ids\x18\x02 \x03(\rR\x0emissingNodeIds\x12\x1d\n" +
+	"\n" +
+	"interval_s\x18\x03 \x01(\rR\tintervalS\"U\n" +
+	"\fStageTraffic\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x121\n" +
+	"\x06points\x18\x02 \x03(\v2\x19.posthorn.v1.TrafficPointR\x06points\"\x80\x02\n" +
+	"\fTrafficPoint\x12\x15\n" +
+	"\x06end_ms\x18\x01 \x01(\x03R\x05endMs\x12 \n" +
+	"\vconnections\x18\x02 \x01(\x04R\vconnections\x12\x1e\n" +
+	"\n" +
+	"handshakes\x18\x03 \x01(\x04R\n" +
+	"handshakes\x12+\n" +
+	"\x11messages_received\x18\x04 \x01(\x04R\x10messagesReceived\x12#\n" +
+	"\rmessages_sent\x18\x05 \x01(\x04R\fmessagesSent\x12\x16\n" +
+	"\x06errors\x18\x06 \x01(\x04R\x06errors\x12\x14\n" +
+	"\x05calls\x18\a \x01(\x04R\x05calls\x12\x17\n" +
+	"\acalls_s\x18\b \x01(\x01R\x06callsS\"0\n" +
 	"\x15GetDiagnosticsRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\rR\x06nodeId\"\xaf\x01\n" +
 	"\x16GetDiagnosticsResponse\x12D\n" +
@@ -3886,7 +4298,7 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x12\x14\n" +
 	"\x10TAIL_EVENT_ENDED\x10\v\x12\x18\n" +
 	"\x14TAIL_EVENT_SUSPENDED\x10\f\x12\x18\n" +
-	"\x14TAIL_EVENT_RECOVERED\x10\r2\xb5\x06\n" +
+	"\x14TAIL_EVENT_RECOVERED\x10\r2\x84\a\n" +
 	"\fAdminService\x12M\n" +
 	"\n" +
 	"GetCluster\x12\x1e.posthorn.v1.GetClusterRequest\x1a\x1f.posthorn.v1.GetClusterResponse\x12J\n" +
@@ -3899,7 +4311,9 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"ListGroups\x12\x1e.posthorn.v1.ListGroupsRequest\x1a\x1f.posthorn.v1.ListGroupsResponse\x12b\n" +
 	"\x11CreateClientToken\x12%.posthorn.v1.CreateClientTokenRequest\x1a&.posthorn.v1.CreateClientTokenResponse\x12P\n" +
 	"\vListBusiest\x12\x1f.posthorn.v1.ListBusiestRequest\x1a .posthorn.v1.ListBusiestResponse\x12G\n" +
-	"\bListApis\x12\x1c.posthorn.v1.ListApisRequest\x1a\x1d.posthorn.v1.ListApisResponse\x12Y\n" +
+	"\bListApis\x12\x1c.posthorn.v1.ListApisRequest\x1a\x1d.posthorn.v1.ListApisResponse\x12M\n" +
+	"\n" +
+	"GetTraffic\x12\x1e.posthorn.v1.GetTrafficRequest\x1a\x1f.posthorn.v1.GetTrafficResponse\x12Y\n" +
 	"\x0eGetDiagnostics\x12\".posthorn.v1.GetDiagnosticsRequest\x1a#.posthorn.v1.GetDiagnosticsResponseB:\n" +
 	"\vposthorn.v1B\x16AdminServiceOuterClassZ\x13posthorn/posthornv1b\x06proto3"
 
@@ -3916,7 +4330,7 @@ func file_posthorn_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_posthorn_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_posthorn_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_posthorn_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_posthorn_v1_admin_service_proto_goTypes = []any{
 	(NodeState)(0),                    // 0: posthorn.v1.NodeState
 	(CellLinkState)(0),                // 1: posthorn.v1.CellLinkState
@@ -3957,14 +4371,19 @@ var file_posthorn_v1_admin_service_proto_goTypes = []any{
 	(*ListApisResponse)(nil),          // 36: posthorn.v1.ListApisResponse
 	(*ApiSummary)(nil),                // 37: posthorn.v1.ApiSummary
 	(*StageSummary)(nil),              // 38: posthorn.v1.StageSummary
-	(*RouteSummary)(nil),              // 39: posthorn.v1.RouteSummary
-	(*GetDiagnosticsRequest)(nil),     // 40: posthorn.v1.GetDiagnosticsRequest
-	(*GetDiagnosticsResponse)(nil),    // 41: posthorn.v1.GetDiagnosticsResponse
-	(*TailRequest)(nil),               // 42: posthorn.v1.TailRequest
-	(*TailResponse)(nil),              // 43: posthorn.v1.TailResponse
-	nil,                               // 44: posthorn.v1.NodeStatus.ApiDigestsEntry
-	nil,                               // 45: posthorn.v1.NodeStatus.DefiningFilesEntry
-	nil,                               // 46: posthorn.v1.GetDiagnosticsResponse.FilesEntry
+	(*ClientHealth)(nil),              // 39: posthorn.v1.ClientHealth
+	(*RouteSummary)(nil),              // 40: posthorn.v1.RouteSummary
+	(*GetTrafficRequest)(nil),         // 41: posthorn.v1.GetTrafficRequest
+	(*GetTrafficResponse)(nil),        // 42: posthorn.v1.GetTrafficResponse
+	(*StageTraffic)(nil),              // 43: posthorn.v1.StageTraffic
+	(*TrafficPoint)(nil),              // 44: posthorn.v1.TrafficPoint
+	(*GetDiagnosticsRequest)(nil),     // 45: posthorn.v1.GetDiagnosticsRequest
+	(*GetDiagnosticsResponse)(nil),    // 46: posthorn.v1.GetDiagnosticsResponse
+	(*TailRequest)(nil),               // 47: posthorn.v1.TailRequest
+	(*TailResponse)(nil),              // 48: posthorn.v1.TailResponse
+	nil,                               // 49: posthorn.v1.NodeStatus.ApiDigestsEntry
+	nil,                               // 50: posthorn.v1.NodeStatus.DefiningFilesEntry
+	nil,                               // 51: posthorn.v1.GetDiagnosticsResponse.FilesEntry
 }
 var file_posthorn_v1_admin_service_proto_depIdxs = []int32{
 	9,  // 0: posthorn.v1.GetClusterResponse.cluster:type_name -> posthorn.v1.Cluster
@@ -3975,10 +4394,10 @@ var file_posthorn_v1_admin_service_proto_depIdxs = []int32{
 	0,  // 5: posthorn.v1.NodeStatus.state:type_name -> posthorn.v1.NodeState
 	17, // 6: posthorn.v1.NodeStatus.drain:type_name -> posthorn.v1.Drain
 	16, // 7: posthorn.v1.NodeStatus.recent_messages:type_name -> posthorn.v1.MessageCounts
-	44, // 8: posthorn.v1.NodeStatus.api_digests:type_name -> posthorn.v1.NodeStatus.ApiDigestsEntry
+	49, // 8: posthorn.v1.NodeStatus.api_digests:type_name -> posthorn.v1.NodeStatus.ApiDigestsEntry
 	15, // 9: posthorn.v1.NodeStatus.certificates:type_name -> posthorn.v1.CertificateStatus
 	14, // 10: posthorn.v1.NodeStatus.cell_links:type_name -> posthorn.v1.CellLink
-	45, // 11: posthorn.v1.NodeStatus.defining_files:type_name -> posthorn.v1.NodeStatus.DefiningFilesEntry
+	50, // 11: posthorn.v1.NodeStatus.defining_files:type_name -> posthorn.v1.NodeStatus.DefiningFilesEntry
 	13, // 12: posthorn.v1.NodeStatus.deployment_problems:type_name -> posthorn.v1.DeploymentProblem
 	1,  // 13: posthorn.v1.CellLink.state:type_name -> posthorn.v1.CellLinkState
 	2,  // 14: posthorn.v1.Drain.phase:type_name -> posthorn.v1.DrainPhase
@@ -3992,34 +4411,40 @@ var file_posthorn_v1_admin_service_proto_depIdxs = []int32{
 	34, // 22: posthorn.v1.ListBusiestResponse.rows:type_name -> posthorn.v1.Busy
 	37, // 23: posthorn.v1.ListApisResponse.apis:type_name -> posthorn.v1.ApiSummary
 	38, // 24: posthorn.v1.ApiSummary.stages:type_name -> posthorn.v1.StageSummary
-	39, // 25: posthorn.v1.StageSummary.routes:type_name -> posthorn.v1.RouteSummary
-	46, // 26: posthorn.v1.GetDiagnosticsResponse.files:type_name -> posthorn.v1.GetDiagnosticsResponse.FilesEntry
-	6,  // 27: posthorn.v1.TailResponse.event:type_name -> posthorn.v1.TailEvent
-	7,  // 28: posthorn.v1.AdminService.GetCluster:input_type -> posthorn.v1.GetClusterRequest
-	18, // 29: posthorn.v1.AdminService.DrainNode:input_type -> posthorn.v1.DrainNodeRequest
-	20, // 30: posthorn.v1.AdminService.RemoveNode:input_type -> posthorn.v1.RemoveNodeRequest
-	42, // 31: posthorn.v1.AdminService.Tail:input_type -> posthorn.v1.TailRequest
-	22, // 32: posthorn.v1.AdminService.ListFailures:input_type -> posthorn.v1.ListFailuresRequest
-	26, // 33: posthorn.v1.AdminService.ListGroups:input_type -> posthorn.v1.ListGroupsRequest
-	30, // 34: posthorn.v1.AdminService.CreateClientToken:input_type -> posthorn.v1.CreateClientTokenRequest
-	32, // 35: posthorn.v1.AdminService.ListBusiest:input_type -> posthorn.v1.ListBusiestRequest
-	35, // 36: posthorn.v1.AdminService.ListApis:input_type -> posthorn.v1.ListApisRequest
-	40, // 37: posthorn.v1.AdminService.GetDiagnostics:input_type -> posthorn.v1.GetDiagnosticsRequest
-	8,  // 38: posthorn.v1.AdminService.GetCluster:output_type -> posthorn.v1.GetClusterResponse
-	19, // 39: posthorn.v1.AdminService.DrainNode:output_type -> posthorn.v1.DrainNodeResponse
-	21, // 40: posthorn.v1.AdminService.RemoveNode:output_type -> posthorn.v1.RemoveNodeResponse
-	43, // 41: posthorn.v1.AdminService.Tail:output_type -> posthorn.v1.TailResponse
-	23, // 42: posthorn.v1.AdminService.ListFailures:output_type -> posthorn.v1.ListFailuresResponse
-	27, // 43: posthorn.v1.AdminService.ListGroups:output_type -> posthorn.v1.ListGroupsResponse
-	31, // 44: posthorn.v1.AdminService.CreateClientToken:output_type -> posthorn.v1.CreateClientTokenResponse
-	33, // 45: posthorn.v1.AdminService.ListBusiest:output_type -> posthorn.v1.ListBusiestResponse
-	36, // 46: posthorn.v1.AdminService.ListApis:output_type -> posthorn.v1.ListApisResponse
-	41, // 47: posthorn.v1.AdminService.GetDiagnostics:output_type -> posthorn.v1.GetDiagnosticsResponse
-	38, // [38:48] is the sub-list for method output_type
-	28, // [28:38] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	40, // 25: posthorn.v1.StageSummary.routes:type_name -> posthorn.v1.RouteSummary
+	39, // 26: posthorn.v1.StageSummary.handshakes:type_name -> posthorn.v1.ClientHealth
+	39, // 27: posthorn.v1.StageSummary.messages:type_name -> posthorn.v1.ClientHealth
+	43, // 28: posthorn.v1.GetTrafficResponse.stages:type_name -> posthorn.v1.StageTraffic
+	44, // 29: posthorn.v1.StageTraffic.points:type_name -> posthorn.v1.TrafficPoint
+	51, // 30: posthorn.v1.GetDiagnosticsResponse.files:type_name -> posthorn.v1.GetDiagnosticsResponse.FilesEntry
+	6,  // 31: posthorn.v1.TailResponse.event:type_name -> posthorn.v1.TailEvent
+	7,  // 32: posthorn.v1.AdminService.GetCluster:input_type -> posthorn.v1.GetClusterRequest
+	18, // 33: posthorn.v1.AdminService.DrainNode:input_type -> posthorn.v1.DrainNodeRequest
+	20, // 34: posthorn.v1.AdminService.RemoveNode:input_type -> posthorn.v1.RemoveNodeRequest
+	47, // 35: posthorn.v1.AdminService.Tail:input_type -> posthorn.v1.TailRequest
+	22, // 36: posthorn.v1.AdminService.ListFailures:input_type -> posthorn.v1.ListFailuresRequest
+	26, // 37: posthorn.v1.AdminService.ListGroups:input_type -> posthorn.v1.ListGroupsRequest
+	30, // 38: posthorn.v1.AdminService.CreateClientToken:input_type -> posthorn.v1.CreateClientTokenRequest
+	32, // 39: posthorn.v1.AdminService.ListBusiest:input_type -> posthorn.v1.ListBusiestRequest
+	35, // 40: posthorn.v1.AdminService.ListApis:input_type -> posthorn.v1.ListApisRequest
+	41, // 41: posthorn.v1.AdminService.GetTraffic:input_type -> posthorn.v1.GetTrafficRequest
+	45, // 42: posthorn.v1.AdminService.GetDiagnostics:input_type -> posthorn.v1.GetDiagnosticsRequest
+	8,  // 43: posthorn.v1.AdminService.GetCluster:output_type -> posthorn.v1.GetClusterResponse
+	19, // 44: posthorn.v1.AdminService.DrainNode:output_type -> posthorn.v1.DrainNodeResponse
+	21, // 45: posthorn.v1.AdminService.RemoveNode:output_type -> posthorn.v1.RemoveNodeResponse
+	48, // 46: posthorn.v1.AdminService.Tail:output_type -> posthorn.v1.TailResponse
+	23, // 47: posthorn.v1.AdminService.ListFailures:output_type -> posthorn.v1.ListFailuresResponse
+	27, // 48: posthorn.v1.AdminService.ListGroups:output_type -> posthorn.v1.ListGroupsResponse
+	31, // 49: posthorn.v1.AdminService.CreateClientToken:output_type -> posthorn.v1.CreateClientTokenResponse
+	33, // 50: posthorn.v1.AdminService.ListBusiest:output_type -> posthorn.v1.ListBusiestResponse
+	36, // 51: posthorn.v1.AdminService.ListApis:output_type -> posthorn.v1.ListApisResponse
+	42, // 52: posthorn.v1.AdminService.GetTraffic:output_type -> posthorn.v1.GetTrafficResponse
+	46, // 53: posthorn.v1.AdminService.GetDiagnostics:output_type -> posthorn.v1.GetDiagnosticsResponse
+	43, // [43:54] is the sub-list for method output_type
+	32, // [32:43] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_posthorn_v1_admin_service_proto_init() }
@@ -4032,15 +4457,15 @@ func file_posthorn_v1_admin_service_proto_init() {
 	file_posthorn_v1_admin_service_proto_msgTypes[7].OneofWrappers = []any{}
 	file_posthorn_v1_admin_service_proto_msgTypes[17].OneofWrappers = []any{}
 	file_posthorn_v1_admin_service_proto_msgTypes[18].OneofWrappers = []any{}
-	file_posthorn_v1_admin_service_proto_msgTypes[32].OneofWrappers = []any{}
-	file_posthorn_v1_admin_service_proto_msgTypes[36].OneofWrappers = []any{}
+	file_posthorn_v1_admin_service_proto_msgTypes[33].OneofWrappers = []any{}
+	file_posthorn_v1_admin_service_proto_msgTypes[41].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_posthorn_v1_admin_service_proto_rawDesc), len(file_posthorn_v1_admin_service_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   40,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -30,6 +30,7 @@ const (
 	AdminService_CreateClientToken_FullMethodName = "/posthorn.v1.AdminService/CreateClientToken"
 	AdminService_ListBusiest_FullMethodName       = "/posthorn.v1.AdminService/ListBusiest"
 	AdminService_ListApis_FullMethodName          = "/posthorn.v1.AdminService/ListApis"
+	AdminService_GetTraffic_FullMethodName        = "/posthorn.v1.AdminService/GetTraffic"
 	AdminService_GetDiagnostics_FullMethodName    = "/posthorn.v1.AdminService/GetDiagnostics"
 )
 
@@ -102,6 +103,9 @@ type AdminServiceClient interface {
 	ListBusiest(ctx context.Context, in *ListBusiestRequest, opts ...grpc.CallOption) (*ListBusiestResponse, error)
 	// Lists the APIs that the called node serves, without secrets.
 	ListApis(ctx context.Context, in *ListApisRequest, opts ...grpc.CallOption) (*ListApisResponse, error)
+	// Returns the last hour of traffic for each stage of one API, summed over all nodes. Nodes keep it in memory, so a
+	// node's share disappears when it restarts. An API that the called node does not serve gets `UNKNOWN_STAGE`.
+	GetTraffic(ctx context.Context, in *GetTrafficRequest, opts ...grpc.CallOption) (*GetTrafficResponse, error)
 	// Returns the settings and metrics of one node, without secrets, through any node. Needs `admin`. With many routes, the
 	// response exceeds the 4 MiB that gRPC clients accept by default.
 	GetDiagnostics(ctx context.Context, in *GetDiagnosticsRequest, opts ...grpc.CallOption) (*GetDiagnosticsResponse, error)
@@ -214,6 +218,16 @@ func (c *adminServiceClient) ListApis(ctx context.Context, in *ListApisRequest, 
 	return out, nil
 }
 
+func (c *adminServiceClient) GetTraffic(ctx context.Context, in *GetTrafficRequest, opts ...grpc.CallOption) (*GetTrafficResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetTrafficResponse)
+	err := c.cc.Invoke(ctx, AdminService_GetTraffic_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) GetDiagnostics(ctx context.Context, in *GetDiagnosticsRequest, opts ...grpc.CallOption) (*GetDiagnosticsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetDiagnosticsResponse)
@@ -293,6 +307,9 @@ type AdminServiceServer interface {
 	ListBusiest(context.Context, *ListBusiestRequest) (*ListBusiestResponse, error)
 	// Lists the APIs that the called node serves, without secrets.
 	ListApis(context.Context, *ListApisRequest) (*ListApisResponse, error)
+	// Returns the last hour of traffic for each stage of one API, summed over all nodes. Nodes keep it in memory, so a
+	// node's share disappears when it restarts. An API that the called node does not serve gets `UNKNOWN_STAGE`.
+	GetTraffic(context.Context, *GetTrafficRequest) (*GetTrafficResponse, error)
 	// Returns the settings and metrics of one node, without secrets, through any node. Needs `admin`. With many routes, the
 	// response exceeds the 4 MiB that gRPC clients accept by default.
 	GetDiagnostics(context.Context, *GetDiagnosticsRequest) (*GetDiagnosticsResponse, error)
@@ -332,6 +349,9 @@ func (UnimplementedAdminServiceServer) ListBusiest(context.Context, *ListBusiest
 }
 func (UnimplementedAdminServiceServer) ListApis(context.Context, *ListApisRequest) (*ListApisResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListApis not implemented")
+}
+func (UnimplementedAdminServiceServer) GetTraffic(context.Context, *GetTrafficRequest) (*GetTrafficResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetTraffic not implemented")
 }
 func (UnimplementedAdminServiceServer) GetDiagnostics(context.Context, *GetDiagnosticsRequest) (*GetDiagnosticsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetDiagnostics not implemented")
@@ -512,6 +532,24 @@ func _AdminService_ListApis_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_GetTraffic_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetTrafficRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).GetTraffic(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_GetTraffic_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).GetTraffic(ctx, req.(*GetTrafficRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_GetDiagnostics_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetDiagnosticsRequest)
 	if err := dec(in); err != nil {
@@ -568,6 +606,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListApis",
 			Handler:    _AdminService_ListApis_Handler,
+		},
+		{
+			MethodName: "GetTraffic",
+			Handler:    _AdminService_GetTraffic_Handler,
 		},
 		{
 			MethodName: "GetDiagnostics",
