@@ -37,6 +37,8 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("api", include_str!("page/api.js")),
     ("apis", include_str!("page/apis.js")),
     ("cells", include_str!("page/cells.js")),
+    ("changes", include_str!("page/changes.js")),
+    ("charts", include_str!("page/charts.js")),
     ("client", include_str!("page/client.js")),
     ("cluster", include_str!("page/cluster.js")),
     ("connection", include_str!("page/connection.js")),
@@ -49,9 +51,13 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("failures", include_str!("page/failures.js")),
     ("faults", include_str!("page/faults.js")),
     ("form", include_str!("page/form.js")),
+    ("grants", include_str!("page/grants.js")),
     ("groups", include_str!("page/groups.js")),
+    ("health", include_str!("page/health.js")),
+    ("integrations", include_str!("page/integrations.js")),
     ("messages", include_str!("page/messages.js")),
     ("nodes", include_str!("page/nodes.js")),
+    ("overview", include_str!("page/overview.js")),
     ("posthorn", include_str!("../../../../clients/js/dist/posthorn.js")),
     ("rates", include_str!("page/rates.js")),
     ("review", include_str!("page/review.js")),
@@ -61,6 +67,7 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("stages", include_str!("page/stages.js")),
     ("steps", include_str!("page/steps.js")),
     ("top", include_str!("page/top.js")),
+    ("urls", include_str!("page/urls.js")),
 ];
 
 /// The addresses for the page's own client.

@@ -65,6 +65,13 @@ function rowOf(cellId, nodes) {
 }
 
 /**
+ * The cells to which some node has no link.
+ * @param {Answer[]} nodes
+ * @returns {number[]}
+ */
+export const unlinkedCells = (nodes) => [...new Set(nodes.flatMap((node) => node.cellLinks).filter((link) => !isUp(link) && !isRetired(link)).map((link) => link.cellId))];
+
+/**
  * False without other cells.
  * @param {Answer} cluster
  */

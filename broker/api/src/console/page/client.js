@@ -2,7 +2,7 @@
 
 import { call, endpoints, onSubmit, shown } from './api.js';
 import { field, h, log, select } from './dom.js';
-import { reasonOf } from './failures.js';
+import { isError, reasonOf } from './failures.js';
 import { readable, valueOf } from './messages.js';
 import { connect as connectToHub } from './posthorn.js';
 
@@ -27,7 +27,7 @@ async function explainRejection({ api, stage } = {}) {
   const since = Date.now() - RECENT_MS;
   await new Promise((resolve) => setTimeout(resolve, RECORDING_MS));
   const { failures = [], code } = await call('AdminService/ListFailures', { apiId: api, stage, route: '$connect' }).catch((error) => error);
-  const latest = failures.find(({ reason, requests }) => requests[0].atMs > since && !/_(WARNING|SLOW)$/.test(reason));
+  const latest = failures.find((failure) => failure.requests[0].atMs > since && isError(failure));
   if (latest) return { about: 'the latest failed handshake of this stage', text: [reasonOf(latest), latest.requests[0].error].filter(Boolean).join(': ') };
   const advice = 'Check the URL and its token, and that this browser can reach the port.';
   return { text: code === 'PermissionDenied' ? `${advice} The exact reason needs the permission \`inspect\`.` : advice };

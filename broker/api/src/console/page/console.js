@@ -8,10 +8,10 @@ import { showConnections } from './connections.js';
 import { showEditor } from './editor.js';
 import { showFailures } from './failures.js';
 import { showGroups } from './groups.js';
-import { showDefinition, showStages } from './stages.js';
+import { showDefinition, showStage } from './stages.js';
 import { showTop } from './top.js';
 
-const BELOW_APIS = { api: showStages, definition: showDefinition, edit: showEditor };
+const BELOW_APIS = { api: showStage, definition: showDefinition, edit: showEditor };
 const VIEWS = {
   cluster: showCluster, apis: showApis, top: showTop, connections: showConnections, failures: showFailures, groups: showGroups, client: showClient,
   ...BELOW_APIS,
@@ -20,9 +20,9 @@ const view = document.getElementById('view');
 
 async function route() {
   const [name, query] = location.hash.slice(1).split('?');
-  const current = VIEWS[name] ? name : 'cluster';
+  const current = VIEWS[name] ? name : 'apis';
   begin();
-  for (const link of document.querySelectorAll('nav a')) {
+  for (const link of document.querySelectorAll('header nav a')) {
     const isCurrent = link.hash === `#${current in BELOW_APIS ? 'apis' : current}`;
     if (isCurrent) document.title = `${link.textContent} – Posthorn`;
     if (isCurrent) link.setAttribute('aria-current', 'page');

@@ -26,6 +26,18 @@ export const settingsOf = async (apiId, deployment) => {
   return parse(document).apis[apiId];
 };
 
+/**
+ * The entry of `stages` that each stage has in its own deployment.
+ * @param {Answer} [api]
+ */
+export async function deployedEntries(api) {
+  /** @type {Answer[]} */
+  const stages = api?.stages ?? [];
+  const numbers = [...new Set(stages.map(({ deployment }) => deployment))];
+  const all = await Promise.all(numbers.map((number) => settingsOf(api?.apiId, number)));
+  return Object.fromEntries(stages.map(({ name, deployment }) => [name, all[numbers.indexOf(deployment)].stages[name]]));
+}
+
 /** @type {(apiId: string, settings: Settings) => string} */
 export const documentOf = (apiId, settings) => JSON.stringify({ apis: { [apiId]: settings } });
 

@@ -13,6 +13,13 @@ export function h(tag, properties = {}, ...children) {
   return element;
 }
 
+export function svg(tag, properties, ...children) {
+  const element = document.createElementNS('http://www.w3.org/2000/svg', tag);
+  for (const [name, value] of Object.entries(properties)) element.setAttribute(name, value);
+  element.append(...children);
+  return element;
+}
+
 /** Replaces what is shown, unless the user selects text in it, and returns whether it did. Elements with the same ID keep the focus. */
 export function redraw(parent, ...children) {
   const selection = getSelection();
@@ -23,6 +30,20 @@ export function redraw(parent, ...children) {
   return true;
 }
 
+/**
+ * Returns a function that draws a list of parts into `parent`. It replaces only the parts that look different, so that it disturbs no click.
+ * A new `version` replaces all parts, because their handlers may hold old data.
+ */
+export function partsOf(parent) {
+  const drawn = [];
+  return (version, parts) => parts.forEach((content, place) => {
+    const part = parent.children[place] ?? parent.appendChild(h('div', { class: 'part' }));
+    const built = h('div', {}, content);
+    const look = `${version} ${built.innerHTML}`;
+    if (look !== drawn[place] && redraw(part, [...built.childNodes])) drawn[place] = look;
+  });
+}
+
 /** Shows the parts of a text that are in backticks as code. */
 export const withCode = (text) => text.split(/`([^`]+)`/).map((part, place) => (place % 2 ? h('code', {}, part) : part));
 
@@ -31,6 +52,7 @@ export const heading = (text) => h('h1', { class: 'below' }, h('a', { href: '#ap
 
 export const count = (number) => number.toLocaleString('en');
 export const perSecond = (rate) => (rate < 10 ? rate.toFixed(1) : count(Math.round(rate)));
+export const milliseconds = (ms) => `${perSecond(ms)} ms`;
 export const plural = (number, word) => `${count(number)} ${word}${number === 1 ? '' : 's'}`;
 export const sentence = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}${/[.!?]$/.test(text) ? '' : '.'}`;
 

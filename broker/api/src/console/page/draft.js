@@ -2,7 +2,7 @@
 // The changes to an API that are not deployed yet. They may contain secrets, so they stay in this tab, like the token.
 
 import { settingsOf, stageOf } from './deployments.js';
-import { copy, format, parse } from './settings.js';
+import { copy, format, get, keysOf, parse, set } from './settings.js';
 
 /** @typedef {Record<string, any>} Answer A message of the API, as JSON. */
 /** @typedef {import('./settings.js').Settings} Settings */
@@ -15,6 +15,8 @@ import { copy, format, parse } from './settings.js';
  * @property {Settings} settings
  * @property {string} [invalidText] The text of the settings, while it is not a JSON object.
  * @property {{ stage: string, revision: string, settings: Settings }} [base] What the user began to edit. A new API has none.
+ * @property {Settings} [deployedEntries] The entry of `stages` that each deployed stage has now. The stages may have different deployments.
+ * @property {string[]} [editedStages] The stages whose fields the user has changed.
  */
 
 /** @type {(apiId: string, stage: string) => string} */
@@ -31,6 +33,34 @@ export const save = (draft) => sessionStorage.setItem(draft.key, format(draft));
 
 /** @param {Draft} draft */
 export const discard = (draft) => sessionStorage.removeItem(draft.key);
+
+/**
+ * Whether the user has left the settings of the target stage alone. The draft's entry for it may then be outdated.
+ * @param {Draft} draft
+ */
+export const keepsOwnEntry = ({ stage, settings, base, editedStages }) => base !== undefined && !editedStages?.includes(stage)
+  && format(get(settings, ['stages', stage])) === format(get(base.settings, ['stages', stage]));
+
+/**
+ * The settings that the target stage would get, as `withStage` chooses them.
+ * @param {Draft} draft
+ * @returns {Settings}
+ */
+export function stageEntry(draft) {
+  const { stage, settings, base, deployedEntries = {} } = draft;
+  const listed = get(settings, ['stages', stage]);
+  const isKept = keysOf(deployedEntries).includes(stage) && (listed === undefined || keepsOwnEntry(draft));
+  return (isKept ? deployedEntries[stage] : listed ?? get(settings, ['stages', base?.stage ?? 'dev'])) ?? {};
+}
+
+/**
+ * Copies the settings of the target stage into the draft, so that a field can change one of them.
+ * @param {Draft} draft
+ */
+export function ownStageEntry(draft) {
+  set(draft.settings, ['stages', draft.stage], stageEntry(draft));
+  draft.editedStages = [...new Set([...draft.editedStages ?? [], draft.stage])];
+}
 
 /** @param {Answer[]} grants */
 export function allowedIntegration(grants) {

@@ -2,35 +2,21 @@
 // Creates an API, or edits the deployment of a stage.
 
 import { act, ifDenied, oneAtATime } from './api.js';
-import { documentOf, listDeployments, settingsOf, stageOf, withStage } from './deployments.js';
-import { addressOf, button, h, heading, withCode } from './dom.js';
-import { discard, draftOf, newDraft, save, savedDraft } from './draft.js';
+import { showResult } from './changes.js';
+import { deployedEntries, documentOf, listDeployments, settingsOf, stageOf, withStage } from './deployments.js';
+import { addressOf, button, h, heading } from './dom.js';
+import { discard, draftOf, keepsOwnEntry, newDraft, save, savedDraft } from './draft.js';
 import { clearFaults, showFaults, withinApi } from './faults.js';
 import { Form, labelled } from './form.js';
+import { covers, explainMissingAccess } from './grants.js';
 import { review } from './review.js';
 import { format, isMap, merge, parse } from './settings.js';
-import { showResult } from './stages.js';
 import { steps } from './steps.js';
 
 /** @typedef {Record<string, any>} Answer A message of the API, as JSON. */
 
 const NAME = /^[\w-]{1,128}$/;
 const NAME_RULE = 'enter 1 to 128 letters, digits, `-` or `_`';
-const EXAMPLE_GRANT = `deployed_apis:
-  chat:                  # the name of your API
-    backends: ["http://chat.internal:8080"]
-    functions: ["chat-*"]
-principals:
-  chat-team:             # the principal of your token
-    permissions: ["chat/*/deploy", "chat/*/operate"]`;
-
-/** @type {(grant: Answer, apiId: string) => boolean} */
-const covers = ({ apis }, apiId) => (apis.endsWith('*') ? apiId.startsWith(apis.slice(0, -1)) : apis === apiId);
-
-const missingGrant = () => h('section', { class: 'panel stack' }, h('h2', {}, 'Ask your operator for a grant'),
-  h('p', {}, withCode('A grant names your API and the backends that it may call. You also need the permission `deploy`. '
-    + 'The operator adds both to the configuration of each node, without a restart:')),
-  h('pre', { class: 'source' }, EXAMPLE_GRANT));
 
 class Editor {
   #steps = h('fieldset', { oninput: (/** @type {{ target: HTMLElement }} */ { target }) => this.#onFieldEdited(target) });
@@ -55,7 +41,7 @@ class Editor {
     this.#drawSteps();
     this.element = h('div', { class: 'editor' }, this.#steps,
       h('details', { open: this.#steps.disabled },
-        h('summary', {}, h('b', {}, 'All settings'), h('span', { class: 'hint' }, ' Stage variables, templates, models and limits, as text')),
+        h('summary', {}, h('b', {}, 'All settings'), h('span', { class: 'hint' }, ' Models, parameters, responses and other limits, as text')),
         labelled('Settings as JSON', [], this.#text, 'The keys are those of an API file, below `apis.NAME`. The fields above are locked while this is not valid JSON.')),
       this.#notice,
       h('div', { class: 'row end actions' }, h('span', { class: 'hint' }, 'The draft stays in this tab until you deploy it.'),
@@ -100,7 +86,7 @@ class Editor {
   #discard() {
     if (!confirm('Discard this draft?')) return;
     discard(this.#draft);
-    location.hash = this.#draft.base ? addressOf('api', { id: this.#draft.apiId }) : '#apis';
+    location.hash = this.#draft.base ? addressOf('api', { id: this.#draft.apiId, stage: this.#draft.base.stage }) : '#apis';
   }
 
   async #deploy() {
@@ -121,14 +107,13 @@ class Editor {
     const { apiId, stage, base } = this.#draft;
     const { apis: [api], absentRevision } = await listDeployments(apiId);
     if (api && !base) return showFaults(this.element, ['api_id: this API already exists: choose another name, or edit that API']);
-    // The draft may have an outdated entry for another stage than the one that it began with.
-    const keepsOwn = base && format(this.#form.get('stages', stage)) === format(base.settings.stages[stage]);
+    const keepsOwn = keepsOwnEntry(this.#draft);
     const { settings, remark } = await withStage(this.#draft.settings, { api, from: base?.stage ?? 'dev', to: stage, keepsOwn });
     const request = { apiId, document: documentOf(apiId, settings), stages: [stage], expectedRevision: base?.revision ?? absentRevision };
     const result = await review({ ...request, behindFile: api?.isHiddenByFile }, { title: `Deploy ${apiId} to ${stage}`, action: 'Deploy', remark });
     if (!result) return;
     discard(this.#draft);
-    showResult(apiId, result);
+    showResult(result, { id: apiId, stage });
   }
 
   /** @param {Error & { code?: string }} error */
@@ -153,6 +138,7 @@ class Editor {
     const theirs = live ? await settingsOf(apiId, live.deployment) : base.settings;
     const conflicts = merge(this.#draft.settings, base.settings, theirs);
     this.#draft.base = { ...base, revision: api?.revision ?? absentRevision, settings: theirs };
+    this.#draft.deployedEntries = await deployedEntries(api);
     this.#form.redraw();
     const happened = () => {
       if (!live) return `The stage ${base.stage} was removed. Your draft would create it again.`;
@@ -173,10 +159,11 @@ export const showEditor = (view, parameters) => act(async () => {
   const stage = parameters.get('stage') ?? '';
   const title = heading(apiId ? `Edit ${apiId} / ${stage}` : 'Create API');
   view.replaceChildren(title);
-  const listed = await listDeployments(apiId).catch(ifDenied({ apis: [], grants: [] }));
-  const grants = listed.grants.filter((/** @type {Answer} */ grant) => !apiId || covers(grant, apiId));
-  if (!grants.length) return view.append(missingGrant());
+  const listed = await listDeployments(apiId).catch(ifDenied(undefined));
+  const grants = listed?.grants.filter((/** @type {Answer} */ grant) => !apiId || covers(grant, apiId)) ?? [];
+  if (!grants.length) return view.append(await explainMissingAccess(apiId, listed?.apis));
   const draft = savedDraft(apiId, stage) ?? (apiId ? await draftOf(listed.apis[0], stage) : newDraft(grants));
+  if (apiId) draft.deployedEntries = await deployedEntries(listed.apis[0]);
   view.append(new Editor(draft, grants).element);
   view.querySelector('input')?.focus();
 });

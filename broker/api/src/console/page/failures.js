@@ -29,7 +29,30 @@ const REASONS = {
   CELL_UNREACHABLE: 'Another cell could not be reached',
 };
 
-export const reasonOf = ({ reason, status }) => (status ? `The backend responded with status ${status}` : REASONS[reason.replace('FAILURE_REASON_', '')] ?? reason);
+/** Nodes list the problems of deployed APIs as warnings without a request. The error begins with the kind of problem. */
+const PROBLEMS = {
+  missing: 'The API had a grant, but no deployment',
+  unserved: 'A node could not serve the stage',
+  secret: 'A node could not reload a secret',
+  hidden: 'A file hid the deployments of the API',
+  conflict: 'A file was rejected, because it has the name of a deployed API',
+  export: 'A node could not save its export of the deployments',
+};
+
+const isWarning = ({ reason }) => reason === 'FAILURE_REASON_WARNING';
+const problemOf = (failure) => (isWarning(failure) && !failure.requests[0].requestId ? PROBLEMS[failure.requests[0].error.split(':')[0]] : undefined);
+
+/** A function's error status is only a warning on a route that ignores it, but the stage counts the request as failed. */
+const ignoredStatusOf = (failure) => isWarning(failure) && failure.requests[0].error.match(/^the function returned statusCode ([45]\d\d)/)?.[1];
+
+/** Whether the requests failed. Warnings and slow requests are listed, too. */
+export const isError = (failure) => (isWarning(failure) ? !!ignoredStatusOf(failure) : failure.reason !== 'FAILURE_REASON_SLOW');
+
+export function reasonOf(failure) {
+  if (failure.status) return `The backend responded with status ${failure.status}`;
+  if (ignoredStatusOf(failure)) return `The function returned status ${ignoredStatusOf(failure)}`;
+  return problemOf(failure) ?? REASONS[failure.reason.replace('FAILURE_REASON_', '')] ?? failure.reason;
+}
 
 /** Shows whether a repair has worked. Nodes of earlier releases count no recent failures. */
 function rateOf({ recentCount, requests }) {
@@ -45,22 +68,25 @@ function entry(failure, opened) {
   const key = keyOf(failure);
   const onToggle = ({ target }) => (target.open ? opened.add(key) : opened.delete(key));
   const rows = requests.map(({ atMs, nodeId, connectionId, requestId, durationMs, error }, place) => cells(
-    clock(atMs), h('a', { id: `${requestId}${connectionId}`, class: 'code', href: `#connections?id=${connectionId}` }, connectionId),
+    clock(atMs), connectionId ? h('a', { id: `${requestId}${connectionId}`, class: 'code', href: `#connections?id=${connectionId}` }, connectionId) : '–',
     h('span', { class: 'code' }, requestId || '–'), nodeId, durationMs === undefined ? '–' : `${count(durationMs)} ms`, h('span', { class: 'text' }, place > 0 && error && error === requests[place - 1].error ? 'the same' : error || '–')));
   return h('details', { open: opened.has(key), ontoggle: onToggle },
     h('summary', { id: key },
-      h('b', {}, route ?? 'no route'),
-      h('span', { class: 'reason' }, reasonOf(failure)),
-      h('span', { class: 'faint' }, [apiId && `${apiId} / ${stage}`, integrationId].filter(Boolean).join(' · ')),
-      h('span', { class: 'when' }, rateOf(failure), h('div', { class: 'faint' }, `${count(failure.count)} ×, ${ago(requests[0].atMs)}`)),
+      h('b', {}, route ?? (problemOf(failure) ? 'deployment' : 'no route')),
+      h('span', { class: isError(failure) && 'bad' }, reasonOf(failure)),
+      h('span', { class: 'faint' }, [[apiId, stage].filter(Boolean).join(' / '), integrationId].filter(Boolean).join(' · ')),
+      h('span', { class: 'when' }, !problemOf(failure) && rateOf(failure), h('div', { class: 'faint' }, `${count(failure.count)} ×, ${ago(requests[0].atMs)}`)),
       !!requests[0].error && h('code', {}, requests[0].error)),
     table(['Time', 'Connection', 'Request ID', 'Node', 'Duration', 'Error'], rows));
 }
 
+export const failureList = (failures, opened, empty) => h('div', { class: 'table failures' },
+  failures.length ? failures.map((failure) => entry(failure, opened)) : h('p', { class: 'empty' }, empty));
+
 export function showFailures(view, parameters) {
   const opened = new Set();
   const list = h('div');
-  let filter = { text: parameters.get('text') ?? '', apiId: parameters.get('api') ?? '', route: parameters.get('route') ?? '' };
+  let filter = { text: parameters.get('text') ?? '', apiId: parameters.get('api') ?? '', stage: parameters.get('stage') ?? '', route: parameters.get('route') ?? '' };
   let isNew = true;
   const refresh = async () => {
     const asked = filter;
@@ -71,21 +97,19 @@ export function showFailures(view, parameters) {
     isNew = false;
     redraw(list,
       missingNodeIds.map((node) => h('p', { class: 'bad' }, `Node ${node} does not respond. Its failures are missing.`)),
-      h('div', { class: 'table failures' }, failures.length
-        ? failures.map((failure) => entry(failure, opened))
-        : h('p', { class: 'empty' }, Object.values(asked).some(Boolean) ? 'No failure matches.' : 'No request has failed since the nodes started.')));
+      failureList(failures, opened, Object.values(asked).some(Boolean) ? 'No failure matches.' : 'No request has failed since the nodes started.'));
   };
   const search = onSubmit((values) => {
     filter = Object.fromEntries(Object.entries(values).map(([name, value]) => [name, value.trim()]));
     isNew = true;
     return refresh();
   });
-  const apis = [...new Set(endpoints.stages.map(({ api }) => api))];
+  const apis = [...new Set([...endpoints.stages.map(({ api }) => api), filter.apiId])].filter(Boolean);
   view.replaceChildren(h('h1', {}, 'Failures'),
     h('p', { class: 'faint' }, 'Plain clients get the request ID with the error. Your backend and the log have it, too.'),
     h('form', { class: 'row', onsubmit: search },
       field('Request, connection, integration, reason or error', 'text', { class: 'wide', value: filter.text }),
       select('API', 'apiId', [['', 'all'], ...apis.map((api) => [api, api])], { chosen: filter.apiId }),
-      field('Route', 'route', { size: 12, value: filter.route }), h('button', { class: 'main' }, 'Search')), list);
+      field('Stage', 'stage', { size: 8, value: filter.stage }), field('Route', 'route', { size: 12, value: filter.route }), h('button', { class: 'main' }, 'Search')), list);
   return repeat(refresh);
 }

@@ -2,6 +2,7 @@
 // Fields for the settings of a draft. Each writes only its own key, and only when the user changes it. So all other settings are preserved.
 
 import { button, h, withCode } from './dom.js';
+import { ownStageEntry, stageEntry } from './draft.js';
 import { get, keysOf, set } from './settings.js';
 
 /** @typedef {{ target: HTMLInputElement }} Edit */
@@ -9,6 +10,9 @@ import { get, keysOf, set } from './settings.js';
 
 /** Longer lists are filled when they get the focus: 300 routes with their own integrations would have 90,000 options. */
 const EAGER_OPTIONS_MAX = 20;
+
+/** These maps are removed with their last key, so that an empty one does not appear among the differences. */
+const OPTIONAL_MAPS = ['request_templates', 'stage_variables', 'default_route_settings'];
 
 /** @param {string[]} path */
 const idOf = (path) => `field/${path.map(encodeURIComponent).join('/')}`;
@@ -25,6 +29,20 @@ export const input = (value, change, properties) => h('input', {
   value, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false', oninput: (/** @type {Edit} */ { target }) => change(target.value), ...properties,
 });
 
+/** @param {string} text */
+export const asList = (text) => text.split(',').map((item) => item.trim()).filter(Boolean);
+
+/** @param {string} text If it is no number, the nodes reject it with an error for its field. */
+export const asNumber = (text) => (Number.isFinite(Number(text)) ? Number(text) : text);
+
+/** @type {(label: string, checked: boolean, change: (checked: boolean) => void, id?: string) => HTMLElement} */
+export const checkbox = (label, checked, change, id) => h('label', { class: 'check' },
+  h('input', { id, type: 'checkbox', checked, oninput: (/** @type {Edit} */ { target }) => change(target.checked) }), label);
+
+/** @type {(title: string, about: string, ...content: unknown[]) => HTMLElement} */
+export const step = (title, about, ...content) => h('section', { class: 'step', 'aria-label': title },
+  h('div', {}, h('h2', {}, title), h('p', { class: 'hint' }, withCode(about))), h('div', { class: 'stack' }, content));
+
 export class Form {
   /** @type {Map<string, Setting[]>} */
   #swapped = new Map();
@@ -40,11 +58,22 @@ export class Form {
     this.redraw = redraw;
   }
 
-  /** @type {(...path: string[]) => any} */
-  get = (...path) => get(this.draft.settings, path);
+  /** @type {(path: string[]) => boolean} */
+  #isInStage = (path) => path.length > 2 && path[0] === 'stages' && path[1] === this.draft.stage;
 
-  /** @type {(path: string[], value: unknown) => void} */
-  set = (path, value) => set(this.draft.settings, path, value);
+  /** @type {(...path: string[]) => any} */
+  get = (...path) => (this.#isInStage(path) ? get(stageEntry(this.draft), path.slice(2)) : get(this.draft.settings, path));
+
+  /**
+   * @param {string[]} path
+   * @param {unknown} value
+   */
+  set(path, value) {
+    if (this.#isInStage(path)) ownStageEntry(this.draft);
+    set(this.draft.settings, path, value);
+    const map = path.slice(0, -1);
+    if (map.length === 3 && OPTIONAL_MAPS.includes(map[2]) && !keysOf(this.get(...map)).length) set(this.draft.settings, map, undefined);
+  }
 
   /**
    * Replaces the settings of one choice with those of another. Choosing the first again restores its settings.
@@ -60,12 +89,23 @@ export class Form {
   /**
    * @param {string} label
    * @param {string[]} path
-   * @param {{ hint?: string, placeholder?: string, isList?: boolean }} options
+   * @param {{ hint?: string, placeholder?: string, convert?: (text: string) => unknown }} options
    */
-  text(label, path, { hint, placeholder, isList } = {}) {
+  text(label, path, { hint, placeholder, convert = String } = {}) {
     const shown = [this.get(...path) ?? []].flat().map((item) => (typeof item === 'string' ? item : JSON.stringify(item))).join(', ');
-    const valueOf = (/** @type {string} */ text) => (isList ? text.split(',').map((item) => item.trim()).filter(Boolean) : text.trim());
-    return labelled(label, path, input(shown, (text) => this.set(path, text.trim() ? valueOf(text) : undefined), { placeholder }), hint);
+    return labelled(label, path, input(shown, (text) => this.set(path, text.trim() ? convert(text.trim()) : undefined), { placeholder }), hint);
+  }
+
+  /**
+   * A field for several lines. White space is kept.
+   * @param {string} label
+   * @param {string[]} path
+   * @param {string} hint
+   */
+  lines(label, path, hint) {
+    const oninput = (/** @type {Edit} */ { target }) => this.set(path, target.value || undefined);
+    const value = this.get(...path) ?? '';
+    return labelled(label, path, h('textarea', { class: 'code', rows: 5, spellcheck: 'false', oninput }, typeof value === 'string' ? value : JSON.stringify(value)), hint);
   }
 
   /**
@@ -86,13 +126,14 @@ export class Form {
 
   /**
    * A field and a button that add an entry to a map.
-   * @param {string} map
+   * @param {string[]} path
    * @param {{ label: string, action: string, placeholder: string, add: (name: string) => void }} options
    */
-  adder(map, { label, action, placeholder, add }) {
+  adder(path, { label, action, placeholder, add }) {
+    const map = path[path.length - 1];
     const change = (/** @type {string} */ text) => {
       this.#typed.set(map, text);
-      name.setCustomValidity(keysOf(this.get(map)).includes(text.trim()) ? 'This name is already in use.' : '');
+      name.setCustomValidity(keysOf(this.get(...path)).includes(text.trim()) ? 'This name is already in use.' : '');
     };
     const name = input(this.#typed.get(map) ?? '', change, { placeholder });
     change(name.value);
@@ -112,7 +153,7 @@ export class Form {
    * @param {unknown[]} fields
    */
   entry(noun, path, ...fields) {
-    const [map, name] = path;
+    const [map, name] = path.slice(-2);
     const remove = () => {
       this.set(path, undefined);
       this.redraw();

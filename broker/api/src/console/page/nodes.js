@@ -7,7 +7,7 @@ import { ago, button, count, duration, facts, h, plural } from './dom.js';
 /** @typedef {Record<string, any>} Answer A message of the API, as JSON. */
 
 /** @type {Record<string, string>} */
-const STATES = { NODE_STATE_DRAINING: 'shutting down', NODE_STATE_PAUSED: 'paused' };
+const STATES = { NODE_STATE_DRAINING: 'shutting down', NODE_STATE_PAUSED: 'paused', NODE_STATE_UNREACHABLE: 'unreachable' };
 /** As in the alert for certificates that expire. */
 const SOON_MS = 14 * 86_400_000;
 const YEAR_MS = 365 * 86_400_000;
@@ -51,11 +51,11 @@ function notesOn(node, nodes) {
 }
 
 /**
- * The worst thing about a node that answers. Undefined if it is healthy.
+ * The worst thing about a node. Undefined if it is healthy.
  * @param {Answer} node
  * @param {Answer[]} nodes
  */
-function troubleOf(node, nodes) {
+export function troubleOf(node, nodes) {
   /** @type {Answer[]} */
   const certificates = node.certificates;
   if (!node.isReady) return STATES[node.state] ?? 'not ready';

@@ -1,6 +1,6 @@
 // Messages per second, from the counts that nodes keep.
 
-import { h, perSecond } from './dom.js';
+import { h, perSecond, svg } from './dom.js';
 
 /** As in `NodeStatus.recent_messages`. */
 const [SAMPLES, SAMPLE_S] = [150, 2];
@@ -13,13 +13,6 @@ export const ratesOf = (nodes) => Array.from({ length: SAMPLES }, (_, place) => 
   const sum = (name) => nodes.reduce((total, node) => total + (node.recentMessages.at(place - SAMPLES)?.[name] ?? 0), 0) / SAMPLE_S;
   return { received: sum('received'), sent: sum('sent') };
 });
-
-function svg(tag, properties, ...children) {
-  const element = document.createElementNS('http://www.w3.org/2000/svg', tag);
-  for (const [name, value] of Object.entries(properties)) element.setAttribute(name, value);
-  element.append(...children);
-  return element;
-}
 
 export function drawRates(rates) {
   const most = Math.max(1, ...rates.flatMap(({ received, sent }) => [received, sent]));

@@ -1,59 +1,72 @@
 // @ts-check
-// How routes have done in the last five minutes.
+// The routes of a stage, and how they have done in the last five minutes.
 
-import { addressOf, cells, count, h, table } from './dom.js';
+import { addressOf, cells, count, h, milliseconds, table } from './dom.js';
 
 /** @typedef {Record<string, any>} Answer A message of the API, as JSON. */
 
-/** To count requests, every node reads all its metrics. */
-export const COUNTS_REFRESH_MS = 10_000;
 /** A few expired tokens or invalid messages are normal. */
 const FAILING_SHARE = 0.1;
 const FAILURES_MIN = 5;
 const SLOW_MS = 2500;
-const ROUTES_SHOWN = 10;
 
 /** @param {Answer} route */
-const shareOf = ({ requests, failures }) => (requests ? failures / requests : 0);
+export const failsOften = ({ requests, failures }) => failures >= FAILURES_MIN && failures >= FAILING_SHARE * requests;
 /** @param {Answer} route */
-const isFailing = (route) => route.failures >= FAILURES_MIN && shareOf(route) >= FAILING_SHARE;
-/** @param {Answer} route */
-const isSlow = ({ latencyMs }) => latencyMs > SLOW_MS;
-/** @param {Answer} route */
-export const isInTrouble = (route) => isFailing(route) || isSlow(route);
+export const isSlow = ({ latencyMs }) => latencyMs > SLOW_MS;
 
 /**
- * All routes, each with its API and stage.
- * @param {Answer[]} apis
+ * The share of failed requests, as a link to them.
+ * @param {Answer} counts
+ * @param {Record<string, string>} filter For the page of failures.
+ */
+export function failedShare(counts, filter) {
+  const { requests, failures } = counts;
+  if (!failures) return '–';
+  const share = failures / Math.max(requests, failures);
+  const percent = share < 0.001 ? '< 0.1' : (100 * share).toFixed(1).replace('.0', '');
+  const href = addressOf('failures', filter);
+  return h('a', { id: href, href, class: failsOften(counts) && 'bad', title: `${count(failures)} failed` }, `${percent} %`);
+}
+
+/**
+ * The address of the test client, with a message that selects the route if the expression is one field of the body.
+ * @param {import('./overview.js').Stage} stage
+ * @param {string} expression
+ * @param {string} route
+ */
+export function clientAddress({ apiId, name }, expression, route) {
+  const path = expression.match(/^\$\{?request\.body((?:\.[\w-]+)+)\}?$/)?.[1].split('.').slice(1);
+  const message = route.startsWith('$') ? undefined : path?.reduceRight((/** @type {unknown} */ inner, key) => ({ [key]: inner }), route);
+  return addressOf('client', { api: apiId, stage: name, route, text: JSON.stringify(message) });
+}
+
+/**
+ * The routes as the nodes would list them, but without counts. A user who may only deploy sees these.
+ * @param {Answer} settings
  * @returns {Answer[]}
  */
-export const routesOf = (apis) => apis.flatMap(({ apiId, stages }) => stages.flatMap(
-  (/** @type {Answer} */ { name, routes }) => routes.map((/** @type {Answer} */ route) => ({ ...route, apiId, stage: name }))));
+export const routesIn = ({ routes, integrations }) => Object.entries(routes ?? {}).map(([key, route]) => {
+  const integrationId = route?.target?.replace(/^integrations\//, '');
+  const { integration_type: integrationType, integration_uri: integrationUri } = integrations?.[integrationId] ?? {};
+  const isTwoWay = Boolean(route?.route_response_selection_expression) || Object.keys(route?.route_responses ?? {}).length > 0;
+  return { key, integrationId, integrationType, integrationUri, isTwoWay };
+});
 
-export const COUNT_COLUMNS = ['Requests', 'Failed', 'Mean latency'];
-
-/** @param {Answer} route */
-export function countsOf(route) {
-  const { apiId: api, stage, key, requests, failures, latencyMs } = route;
-  const percent = shareOf(route) < 0.001 ? '< 0.1' : (100 * shareOf(route)).toFixed(1).replace('.0', '');
-  const href = addressOf('failures', { api, route: key });
-  return [
-    count(requests),
-    failures ? h('a', { id: `failed ${api} ${stage} ${key}`, href, class: isFailing(route) && 'bad', title: `${count(failures)} failed` }, `${percent} %`) : '–',
-    latencyMs === undefined ? '–' : h('span', { class: isSlow(route) && 'bad' }, `${latencyMs < 10 ? latencyMs.toFixed(1) : count(Math.round(latencyMs))} ms`),
-  ];
-}
-
-/** @param {number[]} nodes */
-export const missingCounts = (nodes) => nodes.map((node) => h('p', { class: 'bad' }, `The requests of node ${node} are missing: it does not respond, or has an older release.`));
-
-/**
- * The worst routes. Empty if no request has failed, and no route is slow.
- * @param {Answer[]} routes
- */
-export function worstRoutes(routes) {
-  const worst = routes.filter((route) => route.failures || isSlow(route))
-    .sort((one, other) => Number(isInTrouble(other)) - Number(isInTrouble(one)) || shareOf(other) - shareOf(one));
-  const rows = worst.slice(0, ROUTES_SHOWN).map((route) => cells(`${route.apiId} / ${route.stage}`, route.key, ...countsOf(route)));
-  return rows.length ? [h('h2', { class: 'caption' }, 'Failed and slow requests in the last five minutes'), table(['API / stage', 'Route', ...COUNT_COLUMNS], rows, '')] : [];
-}
+/** @type {(stage: import('./overview.js').Stage, routes: Answer[], expression: string) => HTMLElement} */
+export const routeTable = (stage, routes, expression) => {
+  const filter = { api: stage.apiId, stage: stage.name };
+  const row = (/** @type {Answer} */ route) => {
+    const { key, integrationId, integrationType, integrationUri, isTwoWay, requests, latencyMs } = route;
+    return cells(h('a', { id: `route ${key}`, href: clientAddress(stage, expression, key), title: 'Try this route' }, key),
+      h('span', { class: 'text' }, integrationId || '–', ' ', h('span', { class: 'faint' }, integrationType), h('div', { class: 'code' }, integrationUri)),
+      isTwoWay ? 'yes' : 'no',
+      requests === undefined ? '–' : count(requests),
+      failedShare(route, { ...filter, route: key }),
+      latencyMs === undefined ? '–' : h('span', { class: isSlow(route) && 'bad' }, milliseconds(latencyMs)));
+  };
+  const rows = routes.map(row);
+  const unrouted = stage.served?.unroutedMessages;
+  if (unrouted) rows.push(cells(h('i', {}, 'no matching route'), '–', '–', count(unrouted), failedShare({ requests: unrouted, failures: unrouted }, filter), '–'));
+  return table(['Route', 'Integration', 'Two-way', 'Requests', 'Failed', 'Mean latency'], rows, 'This stage has no routes.');
+};

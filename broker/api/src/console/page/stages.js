@@ -1,139 +1,192 @@
 // @ts-check
-// One API: the URLs and the history of each deployed stage, or else the definition from its file.
+// The page of an API. It shows one stage at a time: its URLs, traffic, routes, failures and deployments.
 
-import { act, call, endpoints, ifDenied, oneAtATime, refreshEndpoints, repeat } from './api.js';
-import { connectionsUrls, fullUrl, lines, messageFor } from './apis.js';
-import { documentOf, listDeployments, settingsOf, withStage } from './deployments.js';
-import { addressOf, button, cells, clock, facts, field, h, heading, redraw, table } from './dom.js';
+import { call, endpoints, oneAtATime, repeat, shown } from './api.js';
+import { history, promote, remove, takeResult } from './changes.js';
+import { trafficCharts } from './charts.js';
+import { addressOf, button, facts, h, heading, partsOf, table, withCode } from './dom.js';
 import { savedDraft } from './draft.js';
-import { ask, review } from './review.js';
-import { format, keysOf, parse } from './settings.js';
+import { failureList } from './failures.js';
+import { clusterNotice, hasOutage, healthBadge, outageNotice, problemText } from './health.js';
+import { COUNTS_REFRESH_MS, watchApis } from './overview.js';
+import { clientAddress, routesIn, routeTable } from './routes.js';
+import { format, parse } from './settings.js';
+import { urlsOf } from './urls.js';
 
 /** @typedef {Record<string, any>} Answer A message of the API, as JSON. */
+/** @typedef {import('./overview.js').Stage} Stage */
 
-/** The result of a change, until the page has shown it. */
-let result = '';
+const FAILURES_SHOWN = 5;
 
-/** @type {(apiId: string, text: string) => void} */
-export const showResult = (apiId, text) => {
-  result = text;
-  const address = addressOf('api', { id: apiId });
-  if (location.hash === address) dispatchEvent(new Event('hashchange'));
-  else location.hash = address;
-};
+/** @type {(title: string, aside?: unknown) => HTMLElement} */
+const caption = (title, aside) => h('div', { class: 'row between caption' }, h('h2', {}, title), h('span', { class: 'hint' }, aside));
 
-/** @type {(api: Answer, request: Answer, words: Parameters<typeof review>[1]) => Promise<void>} */
-const change = async ({ apiId, revision, isHiddenByFile }, request, words) => {
-  const done = await review({ apiId, expectedRevision: revision, behindFile: isHiddenByFile, ...request }, words).catch((error) => {
-    throw error.code === 'Aborted' ? new Error('nothing was deployed: someone else has just changed this API. Check its history, and try again') : error;
-  });
-  if (done) showResult(apiId, done);
-};
+/** @type {(stages: Stage[], current?: Stage) => HTMLElement | false} */
+const tabs = (stages, current) => stages.length > 0 && h('nav', { class: 'tabs', 'aria-label': 'Stages' }, stages.map((stage) => h('a',
+  { id: `tab ${stage.name}`, href: addressOf('api', { id: stage.apiId, stage: stage.name }), 'aria-current': stage === current && 'page' },
+  h('b', {}, stage.name), ' ', healthBadge(stage))));
 
-/** @type {(api: Answer, stage: Answer) => Promise<void>} */
-const promote = async (api, { name: from, deployment }) => {
-  const source = await settingsOf(api.apiId, deployment);
-  const known = new Set([...api.stages.map((/** @type {Answer} */ { name }) => name), ...keysOf(source.stages), 'prod']);
-  const others = [...known].filter((name) => name !== from);
-  const content = [
-    h('p', { class: 'faint' }, `Another stage gets deployment ${deployment}, with the settings that this deployment has for that stage. The stage is created if it does not exist.`),
-    field('Target stage', 'to', { value: others[0], list: 'stages', required: true, autofocus: true, autocomplete: 'off', autocapitalize: 'off' }),
-    h('datalist', { id: 'stages' }, others.map((value) => h('option', { value }))),
-  ];
-  const answer = await ask({ title: `Promote ${from}`, action: 'Review', content, submit: async (values) => values });
-  const to = answer?.to.trim();
-  if (!to) return;
-  const { settings, remark } = await withStage(source, { api, from, to });
-  const request = settings === source ? { deployment } : { document: documentOf(api.apiId, settings) };
-  await change(api, { ...request, stages: [to] },
-    { title: `Promote ${from} to ${to}`, action: 'Promote', remark, note: `Promoted from ${from} (deployment ${deployment})` });
-};
+/** @param {Stage} stage */
+const notices = (stage) => [
+  hasOutage(stage) && outageNotice(stage),
+  !!stage.deployedApi?.isHiddenByFile && h('p', { class: 'notice' }, 'This node serves a file with the same API name. The deployments take effect once the file is removed.'),
+  stage.problems.filter(({ kind }) => !['unserved', 'hidden'].includes(kind)).map((problem) => h('p', { class: 'notice' }, problemText(problem))),
+];
 
-/** @type {(api: Answer, stage: Answer, deployment: number) => Promise<void>} */
-const rollBack = (api, stage, deployment) => change(api, { deployment, stages: [stage.name] },
-  { title: `Roll ${stage.name} back to deployment ${deployment}`, action: 'Roll back', note: `Rolled back from deployment ${stage.deployment}` });
-
-/** @type {(apiId: string, deployment: number) => Promise<void>} */
-const download = async (apiId, deployment) => {
-  const text = format({ apis: { [apiId]: await settingsOf(apiId, deployment) } });
-  h('a', { href: `data:application/json,${encodeURIComponent(`${text}\n`)}`, download: `${apiId}-${deployment}.json` }).click();
-};
-
-/** @type {(api: Answer, stage: Answer) => HTMLElement} */
-const history = (api, stage) => {
-  const row = (/** @type {Answer} */ { deployment, atMs, author, note }, /** @type {number} */ place) => {
-    /** @type {(text: string, task: () => Promise<void>) => HTMLElement} */
-    const action = (text, task) => button(text, oneAtATime(task), { id: `${text} ${stage.name} ${deployment} ${atMs}`, class: 'quiet' });
-    return cells(h('span', {}, deployment, ' ', place === 0 && h('span', { class: 'badge live' }, 'current')), clock(atMs), author, h('span', { class: 'text' }, note || '–'),
-      api.mayDeploy && h('div', { class: 'row end' },
-        deployment !== stage.deployment && !stage.isClosing && action('Roll back', () => rollBack(api, stage, deployment)),
-        action('Download', () => download(api.apiId, deployment))));
-  };
-  return table(['Deployment', 'Time', 'Author', 'Note', ''], stage.history.map(row), '');
-};
-
-/** @type {(api: Answer, stage: Answer, mapped: string[]) => Promise<HTMLElement>} */
-const stagePanel = async (api, stage, mapped) => {
-  const { apiId, mayDeploy } = api;
-  const { name, deployment, isClosing } = stage;
-  const { document, maskedDocument } = await call('DeploymentService/GetDeployment', { apiId, deployment });
-  const definition = parse(document || maskedDocument);
-  const { routes, route_selection_expression: expression } = definition.apis[apiId];
-  const route = keysOf(routes).find((key) => !key.startsWith('$')) ?? '$default';
-  const served = endpoints.stages.find((/** @type {Answer} */ own) => own.api === apiId && own.stage === name);
-  const urls = served?.isOnlyMapped ? mapped : [`/${apiId}/${name}`, ...mapped];
-  /** @type {(text: string, view: string, more?: Answer) => HTMLElement} */
-  const link = (text, view, more) => h('a', { id: `${view} ${name}`, class: 'button', href: addressOf(view, { api: apiId, stage: name, ...more }) }, text);
-  return h('section', { class: 'panel api stage', 'aria-label': `Stage ${name}` },
-    h('div', { class: 'row between' }, h('h2', {}, h('span', { class: 'faint' }, 'Stage '), name),
-      isClosing ? h('span', { class: 'badge' }, 'being removed') : h('div', { class: 'row' },
-        served && link('Try it', 'client', { route, text: messageFor(expression ?? '$request.body.action', route) }),
-        mayDeploy && [link(savedDraft(apiId, name) ? 'Continue draft' : 'Edit', 'edit'), button('Promote', oneAtATime(() => promote(api, stage)), { id: `promote ${name}` })])),
-    facts({
-      'WebSocket URL': served?.isPlain === false ? '' : h('code', {}, lines(urls.map(fullUrl))),
-      'Hub URL': served?.isHub ? h('code', {}, fullUrl(`/client/hubs/${apiId}.${name}`)) : '',
-      '@connections URL': h('code', {}, lines(connectionsUrls(apiId, name, urls))),
-    }),
-    history(api, stage),
-    h('details', {}, h('summary', {}, 'Definition'), h('pre', { class: 'source' }, format(definition))));
-};
-
-/** @param {Answer} api */
-async function stagePanels(api) {
-  const [{ apis }] = await Promise.all([call('AdminService/ListApis').catch(ifDenied({ apis: [] })), refreshEndpoints()]);
-  /** @type {{ name: string, urls: string[] }[]} */
-  const inspected = apis.find((/** @type {Answer} */ own) => own.apiId === api.apiId)?.stages ?? [];
-  const mappedUrls = (/** @type {Answer} */ { name }) => inspected.find((own) => own.name === name)?.urls.filter((url) => !url.startsWith('/')) ?? [];
+/** @type {(stage: Stage, tryAddress: string) => unknown[]} */
+const actions = ({ apiId, name, deployedApi, deployed }, tryAddress) => {
+  const isServed = endpoints.stages.some((/** @type {Answer} */ own) => own.api === apiId && own.stage === name);
+  const tryIt = isServed && !deployed?.isClosing && h('a', { id: 'try', class: 'button', href: tryAddress }, 'Try it');
+  if (!deployed || !deployedApi?.mayDeploy) return [tryIt];
+  const removal = button(deployed.isClosing ? 'Finish removal' : 'Remove', oneAtATime(() => remove(deployedApi, deployed)), { id: 'remove', class: 'danger' });
+  if (deployed.isClosing) return [removal];
   return [
-    api.isHiddenByFile && h('p', { class: 'notice' }, 'This node serves a file with the same API name. These deployments take effect once the file is removed.'),
-    await Promise.all(api.stages.map((/** @type {Answer} */ stage) => stagePanel(api, stage, mappedUrls(stage)))),
+    tryIt,
+    h('a', { id: 'edit', class: 'button', href: addressOf('edit', { api: apiId, stage: name }) }, savedDraft(apiId, name) ? 'Continue draft' : 'Edit'),
+    button('Promote', oneAtATime(() => promote(deployedApi, deployed)), { id: 'promote' }),
+    removal,
   ];
+};
+
+/** @type {(stage: Stage, settings?: Answer) => unknown} */
+const authorizersOf = ({ served }, settings) => {
+  if (!served && !settings) return '';
+  const { authorization_type: type, authorizer_id: id, authorizer_ids: ids, api_key_required: needsKey } = settings?.routes?.$connect ?? {};
+  /** @type {string[]} */
+  const names = served?.authorizers ?? [id, ...ids ?? [], type === 'AWS_IAM' && type, needsKey && 'API key'].filter(Boolean);
+  return names.length ? names.map((name) => h('div', {}, name)) : 'none';
+};
+
+/** @param {Stage} stage */
+const failuresAddress = ({ apiId, name }) => addressOf('failures', { api: apiId, stage: name });
+
+class StagePage {
+  result = takeResult();
+  top = h('div', { class: 'parts' });
+  body = h('section', { class: 'parts stage' });
+  #drawTop = partsOf(this.top);
+  #drawBody = partsOf(this.body);
+  /** @type {Set<string>} The failures that show their requests. */
+  #opened = new Set();
+  /** @type {import('./overview.js').Overview | undefined} */
+  #overview;
+  /** @type {Answer | undefined} */
+  #traffic;
+  /** @type {{ version: string, file: string, document: Answer } | undefined} */
+  #definition;
+  /** @type {string | undefined} */
+  #revision;
+  #apiId;
+  #name;
+  #isDefinitionOpen;
+
+  /** @param {URLSearchParams} parameters */
+  constructor(parameters) {
+    this.#apiId = parameters.get('id') ?? '';
+    this.#name = parameters.get('stage');
+    this.#isDefinitionOpen = parameters.has('definition');
+  }
+
+  get #stage() {
+    return this.#overview?.stages.find(({ apiId, name }) => apiId === this.#apiId && name === this.#name);
+  }
+
+  /** @param {import('./overview.js').Overview} overview */
+  async update(overview) {
+    this.#overview = overview;
+    this.#name ??= (overview.stages.find(hasOutage) ?? overview.stages[0])?.name;
+    const revision = overview.stages[0]?.deployedApi?.revision;
+    // Someone else has changed the API since that result.
+    if (this.#revision && revision !== this.#revision) this.result.hidden = true;
+    this.#revision = revision;
+    await this.#loadDefinition().finally(() => this.#draw());
+  }
+
+  async loadTraffic() {
+    this.#traffic = await call('AdminService/GetTraffic', { apiId: this.#apiId }).catch((error) => {
+      if (!['PermissionDenied', 'NotFound', 'InvalidArgument'].includes(error.code)) throw error;
+    });
+    this.#draw();
+  }
+
+  async #loadDefinition() {
+    const stage = this.#stage;
+    const deployment = stage?.isFromFile ? 0 : stage?.deployed?.deployment;
+    const version = `${deployment} ${stage?.isFromFile ? stage.servedApi?.digest : stage?.deployed?.digest}`;
+    if (deployment === undefined || version === this.#definition?.version) return;
+    this.#definition = undefined;
+    const { file, document, maskedDocument } = await call('DeploymentService/GetDeployment', { apiId: this.#apiId, deployment });
+    this.#definition = { version, file, document: parse(document || maskedDocument) };
+  }
+
+  #draw() {
+    if (!this.#overview) return;
+    const { stages, hasDeployments } = this.#overview;
+    const stage = this.#stage;
+    const absent = stages.length ? `This API has no stage ${this.#name}.` : 'This API does not exist, or your token may neither inspect nor deploy it.';
+    this.#drawTop(this.#revision, [clusterNotice(this.#overview), tabs(stages, stage), stage ? notices(stage) : hasDeployments && table([], [], absent)]);
+    this.body.hidden = !stage;
+    if (!stage) return;
+    this.body.ariaLabel = `Stage ${stage.name}`;
+    this.#drawBody(this.#revision, this.#partsOf(stage));
+  }
+
+  /** @param {Stage} stage */
+  #partsOf(stage) {
+    const { served, servedApi, deployed, deployedApi, failures } = stage;
+    const settings = this.#definition?.document.apis[this.#apiId];
+    const expression = (settings ? settings.route_selection_expression : servedApi?.routeSelectionExpression) ?? '$request.body.action';
+    /** @type {Answer[]} */
+    const routes = served?.routes ?? routesIn(settings ?? {});
+    const example = routes.find(({ key }) => !key.startsWith('$'))?.key ?? '$default';
+    return [
+      h('div', { class: 'panel summary' },
+        facts({ ...urlsOf(stage), Authorizer: authorizersOf(stage, settings), Clients: served?.clients.join(', ') }),
+        h('div', { class: 'row' }, actions(stage, clientAddress(stage, expression, example)))),
+      this.#trafficPart(stage),
+      [caption('Routes', ['Selected by ', h('code', {}, expression), !!served && '. Requests of the last five minutes']), routeTable(stage, routes, expression)],
+      !!served && [
+        caption('Failures', failures.length > FAILURES_SHOWN && h('a', { id: 'all-failures', href: failuresAddress(stage) }, `Show all ${failures.length}`)),
+        failureList(failures.slice(0, FAILURES_SHOWN), this.#opened, 'No request has failed since the nodes started.'),
+      ],
+      !!deployed && [caption('Deployments'), history(deployedApi ?? {}, deployed)],
+      this.#definitionPart(),
+    ];
+  }
+
+  /** @param {Stage} stage */
+  #trafficPart(stage) {
+    if (!this.#overview?.cluster) return h('p', { class: 'hint' }, withCode('Health, traffic and failures need the permission `inspect`.'));
+    if (!stage.served || !this.#traffic) return false;
+    const { minutes, charts } = trafficCharts(stage, this.#traffic) ?? {};
+    const missing = this.#traffic.missingNodeIds.map((/** @type {number} */ id) => `Node ${id} is not counted. `);
+    if (!charts) return [caption('Traffic', missing), table([], [], 'No traffic in the last hour. Charts appear within 30 seconds of the first connection.')];
+    return [caption(`Traffic in the last ${minutes} minutes`, [missing, !stage.isFromFile && 'Dashed lines mark deployments']), charts];
+  }
+
+  #definitionPart() {
+    if (!this.#definition) return false;
+    const { file, document } = this.#definition;
+    const ontoggle = (/** @type {{ target: HTMLDetailsElement }} */ { target }) => { this.#isDefinitionOpen = target.open; };
+    return [
+      !!file && h('p', { class: 'faint' }, 'This API is read-only here. To change it, edit the file ', h('code', {}, file), ' at each node.'),
+      h('details', { class: 'panel', open: this.#isDefinitionOpen, ontoggle },
+        h('summary', { id: 'definition' }, h('b', {}, 'Definition'), !!file && h('span', { class: 'hint' }, ' Values that may be secrets are masked')),
+        h('pre', { class: 'source' }, format(document))),
+    ];
+  }
 }
 
 /** @type {(view: HTMLElement, parameters: URLSearchParams) => Promise<void>} */
-export const showStages = (view, parameters) => {
-  const apiId = parameters.get('id') ?? '';
-  const list = h('div');
-  const status = h('p', { class: 'notice success', role: 'status', tabindex: -1, hidden: !result }, result);
-  result = '';
-  view.replaceChildren(heading(apiId), status, list);
-  status.focus();
-  let drawnRevision = '';
-  return repeat(async () => {
-    const api = (await listDeployments(apiId)).apis.find((own) => own.apiId === apiId);
-    if (api?.revision === drawnRevision) return;
-    // Someone else has changed the API since that result.
-    if (drawnRevision) status.hidden = true;
-    const panels = api ? await stagePanels(api) : table([], [], 'This API has no deployment.');
-    if (redraw(list, panels)) drawnRevision = api?.revision ?? '';
-  });
+export const showStage = async (view, parameters) => {
+  const apiId = parameters.get('id');
+  if (!apiId) return location.replace('#apis');
+  const page = new StagePage(parameters);
+  view.replaceChildren(heading(apiId), page.result, page.top, page.body);
+  page.result.focus();
+  repeat(() => page.loadTraffic(), shown, COUNTS_REFRESH_MS);
+  return watchApis(apiId, (overview) => page.update(overview));
 };
 
 /** @type {(view: HTMLElement, parameters: URLSearchParams) => Promise<void>} */
-export const showDefinition = (view, parameters) => act(async () => {
-  const apiId = parameters.get('id') ?? '';
-  const { file, maskedDocument } = await call('DeploymentService/GetDeployment', { apiId });
-  view.replaceChildren(heading(apiId), h('section', { class: 'panel stack' },
-    h('p', {}, 'This API is read-only here. To change it, edit the file ', h('code', {}, file), ' at each node. Values that may be secrets are masked.'),
-    h('pre', { class: 'source' }, format(parse(maskedDocument)))));
-});
+export const showDefinition = (view, parameters) => showStage(view, new URLSearchParams([...parameters, ['definition', '']]));

@@ -2,31 +2,17 @@
 // The steps of the editor, in the order and the words of API Gateway's console.
 
 import { button, h, withCode } from './dom.js';
-import { allowedIntegration } from './draft.js';
-import { input, labelled } from './form.js';
+import { asList, asNumber, checkbox, input, labelled, step } from './form.js';
+import { allowed } from './grants.js';
+import { integrations } from './integrations.js';
 import { keysOf } from './settings.js';
 
 /** @typedef {Record<string, any>} Answer A message of the API, as JSON. */
 /** @typedef {import('./form.js').Form} Form */
 
 const PREDEFINED_ROUTES = ['$connect', '$disconnect', '$default'];
-const INTEGRATION_TYPES = [
-  ['AWS_PROXY', 'Lambda'], ['HTTP_EVENT', 'HTTP (event as JSON)'], ['HTTP_PROXY', 'HTTP proxy'], ['HTTP', 'HTTP (template)'],
-  ['GRPC', 'gRPC'], ['CLOUD_EVENT', 'CloudEvents'], ['AWS', 'AWS service'], ['MOCK', 'Mock'],
-];
 const AUTHORIZATIONS = [['NONE', 'None'], ['CUSTOM', 'Lambda'], ['JWT', 'JWT'], ['AWS_IAM', 'IAM']];
 const CONNECT = ['routes', '$connect'];
-
-/** @type {(title: string, about: string, ...content: unknown[]) => HTMLElement} */
-const step = (title, about, ...content) => h('section', { class: 'step', 'aria-label': title },
-  h('div', {}, h('h2', {}, title), h('p', { class: 'hint' }, withCode(about))), h('div', { class: 'stack' }, content));
-
-/** @type {(grants: Answer[], key: string) => string} */
-const allowed = (grants, key) => {
-  const patterns = [...new Set(grants.flatMap((grant) => grant[key]))];
-  if (!patterns.length) return `Ask your operator to add \`${key}\` to the grant of this API.`;
-  return patterns.includes('*') ? '' : `Allowed: ${patterns.map((pattern) => `\`${pattern}\``).join(', ')}`;
-};
 
 /** @type {(form: Form, grants: Answer[]) => HTMLElement} */
 const details = (form, grants) => {
@@ -41,12 +27,12 @@ const details = (form, grants) => {
 const twoWay = (form, path) => {
   const expression = [...path, 'route_response_selection_expression'];
   const responses = [...path, 'route_responses'];
-  const oninput = (/** @type {import('./form.js').Edit} */ { target }) => {
-    form.set(expression, target.checked ? '$default' : undefined);
-    if (!target.checked) form.set(responses, undefined);
+  const change = (/** @type {boolean} */ isTwoWay) => {
+    form.set(expression, isTwoWay ? '$default' : undefined);
+    if (!isTwoWay) form.set(responses, undefined);
   };
   const checked = !!form.get(...expression) || keysOf(form.get(...responses)).length > 0;
-  return h('label', { class: 'check' }, h('input', { type: 'checkbox', checked, oninput }), 'Two-way');
+  return checkbox('Two-way', checked, change);
 };
 
 /** @param {Form} form */
@@ -67,37 +53,8 @@ function routes(form) {
   return step('Routes', '`$connect` and `$disconnect` run when a client connects and leaves. `$default` gets the messages that match no other route. '
     + 'A two-way route sends the response to the client.',
   keys.map(row), h('div', { class: 'row offers' }, PREDEFINED_ROUTES.filter((key) => !keys.includes(key)).map(offer)),
-  form.adder('routes', { label: 'Route key', action: 'Add route', placeholder: 'e.g. sendmessage', add }));
+  form.adder(['routes'], { label: 'Route key', action: 'Add route', placeholder: 'e.g. sendmessage', add }));
 }
-
-/** @type {(form: Form, path: string[], grants: Answer[]) => HTMLElement} */
-const integration = (form, path, grants) => {
-  const [typePath, uri, mock] = ['integration_type', 'integration_uri', 'mock_response'].map((key) => [...path, key]);
-  const type = form.get(...typePath);
-  const change = (/** @type {string} */ next) => {
-    const nameOf = (/** @type {string} */ own) => (own === 'MOCK' ? mock : uri).join('.');
-    form.swap({ name: nameOf(type), paths: [uri, mock] }, { name: nameOf(next), defaults: next === 'MOCK' ? [[mock, { echo: true }]] : [] });
-    form.set(typePath, next);
-    form.redraw();
-  };
-  const address = () => {
-    if (type === 'MOCK') return h('p', { class: 'hint' }, form.get(...mock, 'echo') ? 'Echoes the messages of two-way routes.' : 'Its response is in All settings.');
-    if (type === 'AWS_PROXY') return form.text('Lambda function', uri, { placeholder: 'name or ARN', hint: allowed(grants, 'functions') });
-    return type === 'AWS' ? form.text('ARN', uri) : form.text('Endpoint URL', uri, { hint: allowed(grants, 'backends') });
-  };
-  return form.entry('Integration', path, form.select('Integration type', typePath, { options: INTEGRATION_TYPES, change }), address());
-};
-
-/** @type {(form: Form, grants: Answer[]) => HTMLElement} */
-const integrations = (form, grants) => {
-  const add = (/** @type {string} */ id) => {
-    form.set(['integrations', id], allowedIntegration(grants));
-    form.redraw();
-  };
-  return step('Integrations', 'The backends that the routes call. Several routes can share one.',
-    keysOf(form.get('integrations')).map((id) => integration(form, ['integrations', id], grants)),
-    form.adder('integrations', { label: 'Another integration', action: 'Add integration', placeholder: 'its name', add }));
-};
 
 /** @type {(form: Form, type: string) => import('./form.js').Setting[]} */
 const newAuthorization = (form, type) => {
@@ -109,6 +66,21 @@ const newAuthorization = (form, type) => {
   const settings = { ...ofType, identity_source: ['route.request.querystring.token'] };
   return [[[...CONNECT, 'authorization_type'], type], [[...CONNECT, 'authorizer_id'], id], [['authorizers', id], form.get('authorizers', id) ?? settings]];
 };
+
+/** @param {Form} form */
+function apiKey(form) {
+  const path = [...CONNECT, 'api_key_required'];
+  const isRequired = form.get(...path) === true;
+  const change = (/** @type {boolean} */ checked) => {
+    form.set(path, checked || undefined);
+    if (!keysOf(form.get(...CONNECT)).length) form.set(CONNECT, undefined);
+    form.redraw();
+  };
+  const hint = 'Clients send the key in the header `x-api-key`, which browsers cannot set. '
+    + 'The operator lists the key in `api_keys`, and this stage in one of the `usage_plans`. Until then, no client can connect.';
+  return h('div', { class: 'field', 'data-key': path.join('.') },
+    checkbox('Require an API key', isRequired, change, 'api-key'), isRequired && h('p', { class: 'hint' }, withCode(hint)));
+}
 
 /** @param {Form} form */
 function authorizer(form) {
@@ -126,16 +98,42 @@ function authorizer(form) {
     form.redraw();
   };
   const fields = chosen === 'JWT'
-    ? [form.text('Issuer', [...jwt, 'issuer']), form.text('Audience', [...jwt, 'audience'], { isList: true }), form.text('JWKS URL', [...jwt, 'jwks_uri'])]
+    ? [form.text('Issuer', [...jwt, 'issuer']), form.text('Audience', [...jwt, 'audience'], { convert: asList }), form.text('JWKS URL', [...jwt, 'jwks_uri'])]
     : form.text('Authorizer function', [...path, 'authorizer_uri'], { placeholder: 'name, ARN or URL' });
   return step('Authorizer', 'Decides which clients may connect.', h('div', { class: 'pair', 'data-key': path.join('.') },
     form.select('Authorization', [...CONNECT, 'authorization_type'], { options: AUTHORIZATIONS, chosen, change }),
-    !!id && [fields, form.text('Identity source', [...path, 'identity_source'], { isList: true })]));
+    !!id && [fields, form.text('Identity source', [...path, 'identity_source'], { convert: asList })]), apiKey(form));
 }
 
 /** @param {Form} form */
-const stage = ({ draft }) => step('Stage', 'Each stage has its own URL. Only this one changes.',
-  h('div', { class: 'pair' }, labelled('Stage name', ['stage'], input(draft.stage, (text) => { draft.stage = text.trim(); }))));
+function stageSettings(form) {
+  const throttle = ['stages', form.draft.stage, 'default_route_settings'];
+  const variables = ['stages', form.draft.stage, 'stage_variables'];
+  const add = (/** @type {string} */ name) => {
+    form.set([...variables, name], '');
+    form.redraw();
+  };
+  /** @type {(label: string, key: string, hint: string) => HTMLElement} */
+  const limit = (label, key, hint) => form.text(label, [...throttle, key], { placeholder: 'no limit', convert: asNumber, hint });
+  return [
+    h('div', { class: 'pair', 'data-key': throttle.join('.') },
+      limit('Throttling rate', 'throttling_rate_limit', 'Requests per second, for each route at each node.'),
+      limit('Throttling burst', 'throttling_burst_limit', 'Requests at once. Set both values or neither.')),
+    ...keysOf(form.get(...variables)).map((name) => form.entry('Variable', [...variables, name], form.text('Value', [...variables, name]))),
+    form.adder(variables, { label: 'Stage variable', action: 'Add variable', placeholder: 'its name', add }),
+  ];
+}
+
+/** @param {Form} form */
+function stage(form) {
+  const settings = h('div', { class: 'stack' }, stageSettings(form));
+  const rename = (/** @type {string} */ text) => {
+    form.draft.stage = text.trim();
+    settings.replaceChildren(...stageSettings(form));
+  };
+  return step('Stage', 'Each stage has its own URL, limits and variables. Only this one changes. Use a variable in an integration as `${stageVariables.name}`.',
+    h('div', { class: 'pair' }, labelled('Stage name', ['stage'], input(form.draft.stage, rename))), settings);
+}
 
 /** @type {(form: Form, grants: Answer[]) => HTMLElement[]} */
 export const steps = (form, grants) => [details(form, grants), routes(form), integrations(form, grants), authorizer(form), stage(form)];

@@ -1,0 +1,136 @@
+// @ts-check
+// Joins what the served APIs, the deployments and the nodes say about each stage. A token may be allowed to read only some of them.
+
+import { call, ifDenied, refreshEndpoints, repeat, shown } from './api.js';
+import { loadCluster } from './cluster.js';
+import { listDeployments, stageOf } from './deployments.js';
+
+/** @typedef {Record<string, any>} Answer A message of the API, as JSON. */
+
+/**
+ * @typedef {object} Stage
+ * @property {string} apiId
+ * @property {string} name
+ * @property {boolean} isFromFile
+ * @property {Answer} [servedApi]
+ * @property {Answer} [served] Absent if this node cannot serve the stage, or without the permission `inspect`.
+ * @property {Answer} [deployedApi]
+ * @property {Answer} [deployed]
+ * @property {Problem[]} problems Also those of the whole API.
+ * @property {Answer[]} failures On the list of all APIs, they are only loaded during an outage.
+ */
+
+/** @typedef {{ apiId: string, stage: string, kind: string, text: string, nodeIds: number[] }} Problem */
+
+/**
+ * @typedef {object} Overview
+ * @property {Stage[]} stages
+ * @property {Problem[]} problems
+ * @property {Answer} [cluster] Absent without the permission `inspect`.
+ * @property {number[]} missingNodeIds
+ * @property {boolean} hasDeployments False until they are loaded.
+ */
+
+/** To count requests, every node reads all its metrics. */
+export const COUNTS_REFRESH_MS = 10_000;
+/** Without a quorum, deployments cannot be listed. The rest is shown after this time. */
+const DEPLOYMENTS_WAIT_MS = 1000;
+
+/** @param {Answer} [served] */
+export const isFailing = (served) => Boolean(served?.handshakes?.isFailing || served?.messages?.isFailing);
+
+/**
+ * Calls `draw` whenever there is news, until another view is shown.
+ * @param {string} apiId Empty for all APIs.
+ * @param {(overview: Overview) => void | Promise<void>} draw
+ */
+export function watchApis(apiId, draw) {
+  /** @type {Awaited<ReturnType<typeof inspect>> | undefined} */
+  let inspected;
+  /** @type {Answer[] | undefined} */
+  let deployed;
+  let onListed = () => {};
+  const isListed = new Promise((resolve) => {
+    onListed = () => resolve(undefined);
+    setTimeout(resolve, DEPLOYMENTS_WAIT_MS);
+  });
+  const update = () => inspected && draw(join(inspected, deployed));
+  const refresh = async () => {
+    [inspected] = await Promise.all([inspect(apiId), isListed]);
+    await update();
+  };
+  const revisions = () => deployed?.map(({ revision }) => revision).join();
+  repeat(async () => {
+    const before = revisions();
+    deployed = (await listDeployments(apiId).catch(ifDenied({ apis: [] }))).apis;
+    onListed();
+    // A deployment changes the routes and the URLs.
+    if (before !== undefined && before !== revisions()) await Promise.all([refreshEndpoints(), refresh()]);
+    await update();
+  }, shown, apiId ? undefined : COUNTS_REFRESH_MS);
+  return repeat(refresh, shown, COUNTS_REFRESH_MS);
+}
+
+/**
+ * Merges the equal problems of several nodes.
+ * @param {Answer[]} nodes
+ */
+export function problemsOf(nodes) {
+  /** @type {Map<string, Problem>} */
+  const problems = new Map();
+  for (const { nodeId, deploymentProblems } of nodes) {
+    for (const problem of deploymentProblems) {
+      const key = JSON.stringify(problem);
+      problems.set(key, { ...problem, nodeIds: [...problems.get(key)?.nodeIds ?? [], nodeId] });
+    }
+  }
+  return [...problems.values()];
+}
+
+/** @param {string} apiId */
+async function inspect(apiId) {
+  const [listed, cluster] = await Promise.all([call('AdminService/ListApis'), loadCluster()]).catch(ifDenied([{ apis: [], missingNodeIds: [] }]));
+  /** @type {Answer[]} */
+  const served = listed.apis.filter((/** @type {Answer} */ api) => !apiId || api.apiId === apiId);
+  const needsFailures = served.some(({ stages }) => apiId || stages.some(isFailing));
+  /** @type {{ failures: Answer[] }} */
+  const { failures } = needsFailures ? await call('AdminService/ListFailures', { apiId }) : { failures: [] };
+  return { served, cluster, failures, missingNodeIds: listed.missingNodeIds };
+}
+
+/** @type {(inspected: Awaited<ReturnType<typeof inspect>>, deployed?: Answer[]) => Overview} */
+const join = ({ served, cluster, failures, missingNodeIds }, deployed) => {
+  /** @type {Answer[]} */
+  const nodes = cluster?.nodes ?? [];
+  const problems = problemsOf(nodes);
+  const apiIds = new Set([...served, ...deployed ?? []].map(({ apiId }) => apiId));
+  const stages = [...apiIds].sort().flatMap((apiId) => {
+    const servedApi = served.find((api) => api.apiId === apiId);
+    const deployedApi = deployed?.find((api) => api.apiId === apiId);
+    const hasFile = servedApi !== undefined && (deployedApi?.isHiddenByFile ?? nodes.some((node) => node.apiDigests[apiId] === servedApi.digest));
+    const ofApi = [...problems.filter((own) => own.apiId === apiId && own.kind !== 'missing'), ...hasFile ? otherDefinitions(servedApi, nodes) : []];
+    const names = new Set([...servedApi?.stages ?? [], ...deployedApi?.stages ?? []].map(({ name }) => name));
+    return [...names].sort().map((name) => ({
+      apiId,
+      name,
+      isFromFile: hasFile && stageOf(servedApi, name) !== undefined,
+      servedApi,
+      served: stageOf(servedApi, name),
+      deployedApi,
+      deployed: stageOf(deployedApi, name),
+      problems: ofApi.filter(({ stage }) => !stage || stage === name),
+      failures: failures.filter((failure) => failure.apiId === apiId && failure.stage === name),
+    }));
+  });
+  return { stages, problems, cluster, missingNodeIds, hasDeployments: deployed !== undefined };
+};
+
+/**
+ * Unreachable nodes and those of earlier releases have no digest.
+ * @type {(api: Answer, nodes: Answer[]) => Problem[]}
+ */
+const otherDefinitions = ({ apiId, digest }, nodes) => nodes
+  .filter((node) => node.definitionsDigest && node.apiDigests[apiId] !== digest)
+  .map(({ nodeId, apiDigests }) => ({
+    apiId, stage: '', kind: 'differs', text: `the definition of this API ${apiDigests[apiId] ? 'differs' : 'is missing'}`, nodeIds: [nodeId],
+  }));

@@ -1,0 +1,64 @@
+// @ts-check
+// The URLs of a stage, each with a button that copies it.
+
+import { endpoints } from './api.js';
+import { button, h } from './dom.js';
+
+/** @typedef {Record<string, any>} Answer A message of the API, as JSON. */
+
+const COPIED_MS = 2000;
+
+/** @param {string} path */
+const fullUrl = (path) => `${endpoints.isSecure ? 'wss' : 'ws'}://${location.hostname}:${endpoints.port}${path}`;
+
+/**
+ * Browsers offer `navigator.clipboard` only to pages on localhost or with TLS, and the admin listener has no TLS.
+ * If the text cannot be copied, it stays selected.
+ * @param {HTMLElement} element
+ */
+async function copyText(element) {
+  try {
+    await navigator.clipboard.writeText(element.textContent ?? '');
+    return true;
+  } catch {
+    getSelection()?.selectAllChildren(element);
+    const isCopied = document.execCommand('copy');
+    if (isCopied) getSelection()?.removeAllRanges();
+    return isCopied;
+  }
+}
+
+/** @param {string} url */
+function copyable(url) {
+  const text = h('code', {}, url);
+  const copy = button('Copy', async () => {
+    copy.textContent = await copyText(text) ? 'Copied' : 'Press Ctrl+C';
+    setTimeout(() => { copy.textContent = 'Copy'; }, COPIED_MS);
+  }, { id: `copy ${url}`, class: 'quiet', title: `Copy ${url}`, 'aria-live': 'polite' });
+  return h('div', { class: 'url' }, text, copy);
+}
+
+/** @param {string[]} urls */
+const listOf = (urls) => (urls.length ? urls.map(copyable) : '');
+
+/**
+ * The URLs by their names. Domain names are missing without the permission `inspect`.
+ * @param {import('./overview.js').Stage} stage
+ */
+export function urlsOf({ apiId, name, served }) {
+  const own = endpoints.stages.find((/** @type {Answer} */ { api, stage }) => api === apiId && stage === name);
+  const { isSecure, port } = endpoints.backends;
+  const path = `/${apiId}/${name}`;
+  /** @type {string[]} Hosts with a path. Only the proxy before a host knows its scheme. */
+  const mapped = served?.urls.filter((/** @type {string} */ url) => !url.startsWith('/')) ?? [];
+  const ofClients = own?.isOnlyMapped ? mapped : [fullUrl(path), ...mapped];
+  const ofBackends = own?.isOnlyMapped ? mapped.map((url) => url.replace(/\/$/, '')) : [`${isSecure ? 'https' : 'http'}://${location.hostname}:${port}${path}`];
+  return {
+    'WebSocket URL': own?.isPlain === false ? '' : listOf(ofClients),
+    'Event stream URL': served?.clients.includes('sse') ? listOf(ofClients.map((url) => url.replace(/^ws(s?:\/)/, 'http$1'))) : '',
+    // Another stage can take the short name of a hub away.
+    'Hub URL': own?.isHub ? listOf([fullUrl(`/client/hubs/${apiId}.${name}`)]) : '',
+    'AWS SDK endpoint': listOf(ofBackends),
+    '@connections URL': listOf(ofBackends.map((url) => `${url}/@connections`)),
+  };
+}
