@@ -11,7 +11,10 @@ use posthorn_auth::sigv4;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Api, Authorization, AuthorizerTarget, FunctionName};
+use crate::api::{
+    Api, Authorization, AuthorizerTarget, CustomBackend, FunctionName, IntegrationKind,
+};
+use crate::blanks::Blank;
 use crate::error::Fault;
 use crate::schema::Secret;
 use crate::{api, source};
@@ -31,6 +34,11 @@ pub(super) struct RawAws {
     /// contain.
     #[schemars(extend("default" = "000000000000"))]
     account_id: Option<String>,
+    /// Endpoint of an emulator for all services: an `http` or `https` URL. It replaces `AWS_ENDPOINT_URL` and the
+    /// variables for single services, but not `lambda_endpoint`.
+    #[schemars(extend("x-secret" = Secret::Address))]
+    #[schemars(extend("x-blank" = Blank::Unsafe("calls would go to AWS")))]
+    endpoint: Option<String>,
     /// Endpoint of Lambda's Invoke API, if it is not AWS: an `http` or `https` URL.
     #[schemars(extend("x-secret" = Secret::Address))]
     lambda_endpoint: Option<String>,
@@ -120,7 +128,13 @@ impl RawAws {
         if account_id.len() != 12 || !account_id.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(("aws.account_id", "must be twelve digits, in quotation marks".to_owned()));
         }
-        let lambda_endpoint = match (self.lambda_endpoint, endpoint_of("LAMBDA", environment)?) {
+        let emulator = self.endpoint.as_deref().map(api::http_uri).transpose();
+        let emulator = emulator.map_err(|rule| ("aws.endpoint", rule.to_owned()))?;
+        let endpoint_for = |sdk_id| match &emulator {
+            Some(emulator) => Ok(Some(emulator.clone())),
+            None => endpoint_of(sdk_id, environment),
+        };
+        let lambda_endpoint = match (self.lambda_endpoint, endpoint_for("LAMBDA")?) {
             (Some(written), _) => api::http_uri(&written).map(Some),
             (None, endpoint) => Ok(endpoint),
         };
@@ -128,7 +142,7 @@ impl RawAws {
             lambda_endpoint.map_err(|rule| ("aws.lambda_endpoint", rule.to_owned()))?;
         let mut endpoints = BTreeMap::new();
         for service in SERVICES {
-            if let Some(endpoint) = endpoint_of(service.sdk_id, environment)? {
+            if let Some(endpoint) = endpoint_for(service.sdk_id)? {
                 endpoints.insert(service.name, endpoint);
             }
         }
@@ -175,6 +189,18 @@ impl RawAws {
 }
 
 impl AwsSettings {
+    /// Whether the API calls a function or a service that has no other endpoint than that of AWS.
+    pub fn reaches_aws(&self, api: &Api) -> bool {
+        let mut integrations = api.stages.values().flat_map(|stage| stage.integrations.values());
+        let calls_service = integrations.any(|integration| match &integration.kind {
+            IntegrationKind::Custom { backend: CustomBackend::Service { address, .. }, .. } => {
+                !self.endpoints.contains_key(address.service.name)
+            }
+            _ => false,
+        });
+        calls_service || (self.lambda_endpoint.is_none() && !functions_of(api).is_empty())
+    }
+
     /// A warning if functions are called in a region that nobody has chosen. Emulators do not care.
     pub(super) fn unchosen_region(&self, apis: &[Arc<Api>]) -> Option<Fault> {
         let is_emulated = self.lambda_endpoint.is_some() && !self.names_role;
@@ -252,6 +278,10 @@ mod tests {
             validate(written, &[all]).expect("it is valid").lambda_endpoint.unwrap(),
             "http://lambda:1"
         );
+        let written = RawAws { endpoint: Some("http://file:1".to_owned()), ..RawAws::default() };
+        let aws = validate(written, &[all, ("AWS_ENDPOINT_URL_SFN", "http://sfn:1")]).unwrap();
+        let endpoints = aws.endpoints.values().chain(&aws.lambda_endpoint);
+        assert_eq!(endpoints.filter(|uri| *uri == "http://file:1").count(), SERVICES.len() + 1);
         let error = validate(RawAws::default(), &[("AWS_ENDPOINT_URL_SQS", "sqs:1")]);
         let rule = "environment variable AWS_ENDPOINT_URL_SQS must be an http or https URL";
         assert_eq!(error, Err(("aws", rule.to_owned())));

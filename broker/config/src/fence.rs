@@ -21,6 +21,9 @@ const PARTITIONS: [(&str, &str); 7] = [
     ("us-isof-", "aws-iso-f"),
 ];
 
+const FUNCTION_OPTIONS: &str = "--handler FILE or --aws-endpoint URL for local functions";
+const SERVICE_OPTIONS: &str = "--aws-endpoint URL for a local emulator";
+
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fence<'a> {
     /// The operator's file in this folder, which has the rights of the node.
@@ -64,11 +67,17 @@ impl<'a> Fence<'a> {
 
     pub(super) fn check_function(self, key: &str, name: &str) -> Result<(), Fault> {
         let Fence::Deployed { grant, aws } = self else { return Ok(()) };
+        if grant.allow_anonymous && grant.functions.is_empty() {
+            return Err(missing_in_dev(key, "functions", name, FUNCTION_OPTIONS));
+        }
         check_function(key, name, &grant.functions, &aws.region, &aws.account_id)
     }
 
     pub(super) fn check_service(self, key: &str, name: &str) -> Result<(), Fault> {
         let Fence::Deployed { grant, .. } = self else { return Ok(()) };
+        if grant.allow_anonymous && grant.aws_services.is_empty() {
+            return Err(missing_in_dev(key, "aws_services", name, SERVICE_OPTIONS));
+        }
         require(grant.aws_services.iter().any(|own| own == name), key, "aws_services", name)
     }
 
@@ -119,6 +128,14 @@ fn allows(granted: &[String], name: &str, functions: &str) -> bool {
         let pattern = Pattern::new(&format!("{start}{text}"));
         pattern.matches(&arn) || pattern.matches(&unqualified)
     })
+}
+
+/// An anonymous grant is that of `posthorn dev`, whose user changes it with options.
+fn missing_in_dev(key: &str, list: &str, wanted: &str, options: &str) -> Fault {
+    let rule = rule_of_missing(list, wanted);
+    let advice =
+        format!("start `posthorn dev` with {options}, or with --real-aws for your account");
+    Fault::new(key, format!("{rule}: {advice}"))
 }
 
 fn require(is_granted: bool, key: &str, list: &str, wanted: &str) -> Result<(), Fault> {

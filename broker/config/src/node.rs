@@ -262,7 +262,8 @@ pub struct ApiSettings {
     /// `allow_anonymous`.
     pub insecure: bool,
     /// Allow calls without a credential. Calls that need the permission `admin` are allowed only on a loopback address.
-    /// This setting cannot be combined with `principals`. Without either, no one can call the API. A reload can turn
+    /// This setting cannot be combined with `principals`, except for their `hub_keys`, and the `access_keys` of those
+    /// whose only verb is `connect`. Without either, no one can call the API. A reload can turn
     /// anonymous access off, but turning it on needs a restart. For calls at `edge.listen`, see `edge.connections_api`.
     pub allow_anonymous: bool,
     /// How to send a payload that was posted by HTTP and is not UTF-8.

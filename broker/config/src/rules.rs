@@ -137,9 +137,9 @@ impl Config {
                 whole.error(Fault::new(format!("{section}.listen"), rule));
             }
         }
-        // A principal may have only access keys for hubs.
+        // A principal may have only access keys for hubs or for signed handshakes.
         let have_credentials =
-            principals.known.have_credentials() || !principals.jwt_rules.is_empty();
+            principals.known.have_api_credentials() || !principals.jwt_rules.is_empty();
         if api.allow_anonymous && have_credentials {
             let rule = "cannot be combined with principals: remove one of the two";
             whole.error(Fault::new("api.allow_anonymous", rule));

@@ -51,6 +51,10 @@ pub(super) struct RawPlan {
     /// Stages that accept the keys.
     #[serde(default)]
     api_stages: Vec<RawStage>,
+    /// Every stage of every API accepts the keys, including those that are deployed later. If another
+    /// plan of a key names a stage, that plan applies there.
+    #[serde(default)]
+    all_stages: bool,
     /// Rate limit of each key for all stages of the plan together.
     throttle: Option<RawLimits>,
     /// Maximum number of handshakes per day, week or month.
@@ -182,7 +186,7 @@ impl RawKey {
 
 impl RawPlan {
     fn validate(&self, id: Arc<str>, place: &str) -> Result<Plan, Fault> {
-        let RawPlan { api_keys, api_stages, throttle, quota } = self;
+        let RawPlan { api_keys, api_stages, all_stages, throttle, quota } = self;
         let mut stages = BTreeMap::new();
         for (index, written) in api_stages.iter().enumerate() {
             let RawStage { api_id, stage, throttle } = written;
@@ -219,6 +223,7 @@ impl RawPlan {
             id,
             keys: api_keys.clone(),
             stages,
+            is_for_all_stages: *all_stages,
             throttle: throttle.transpose()?.flatten(),
             quota: quota.transpose()?,
         })

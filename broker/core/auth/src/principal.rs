@@ -177,6 +177,10 @@ impl Principal {
     pub fn may_read_metrics(&self) -> bool {
         self.may_somewhere(Verb::Metrics) || self.may_administer()
     }
+
+    fn may_only_connect(&self) -> bool {
+        self.permissions.iter().all(|permission| permission.verbs == Verbs::One(Verb::Connect))
+    }
 }
 
 impl Permission {
@@ -251,11 +255,13 @@ impl Principals {
         self.principals.is_empty()
     }
 
-    /// Whether any principal can authenticate by one of [`Proofs`].
-    pub fn have_credentials(&self) -> bool {
-        !(self.tokens.is_empty()
-            && self.access_keys.is_empty()
-            && self.certificate_names.is_empty())
+    /// Whether any principal has one of [`Proofs`] for calls of the API. The access keys of a
+    /// principal that may only connect are for handshakes.
+    pub fn have_api_credentials(&self) -> bool {
+        let mut signers = self.access_keys.values().map(|(_, index)| &self.principals[*index]);
+        !self.tokens.is_empty()
+            || !self.certificate_names.is_empty()
+            || signers.any(|signer| !signer.may_only_connect())
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Principal>> {
@@ -400,6 +406,19 @@ mod tests {
         assert_eq!(name_of(named).as_deref(), Some("a"));
         assert_eq!(principals.with_certificate_name("b.internal"), None);
         assert!(!format!("{principals:?}").contains("secret"));
+    }
+
+    #[test]
+    fn an_access_key_is_for_the_api_unless_its_principal_may_only_connect() {
+        let is_for_api = |permissions: &[&str]| {
+            let key = AccessKey { id: "AK1".into(), secret: "secret".into() };
+            let proofs = Proofs { access_keys: vec![key], ..Proofs::default() };
+            let principals = Principals::new(vec![(principal("a", permissions), proofs)]);
+            principals.unwrap().have_api_credentials()
+        };
+        assert!(!is_for_api(&["*/*/connect"]));
+        assert!(is_for_api(&["*/*/connect", "chat/prod/post"]));
+        assert!(is_for_api(&["*/*/*"]));
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //!
-//! * A key has at most one plan for a stage.
+//! * A key has at most one plan for a stage. A plan that names the stage precedes one for all stages.
 //! * If one limit rejects a request, no other limit is charged.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +33,8 @@ pub struct Plan {
     /// IDs of keys.
     pub keys: BTreeSet<Name>,
     pub stages: BTreeMap<Stage, StageLimits>,
+    /// Whether stages that are not in `stages` accept the keys, too.
+    pub is_for_all_stages: bool,
     /// Applies to all stages of the plan together.
     pub throttle: Option<Throttle>,
     pub quota: Option<Quota>,
@@ -55,9 +57,11 @@ pub struct StageLimits {
 pub struct UsagePlans {
     plans: Vec<Plan>,
     keys: BTreeMap<Sha256, Key>,
-    /// For each key and stage, the index of the plan.
-    plan_indexes: BTreeMap<(Name, Stage), usize>,
+    plan_indexes: PlanIndexes,
 }
+
+/// For each key and stage, the index of the plan. `None` stands for all other stages.
+type PlanIndexes = BTreeMap<(Name, Option<Stage>), usize>;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UsagePlansError {
@@ -71,6 +75,8 @@ pub enum UsagePlansError {
     UnknownKey { plan: Name, key: Name },
     #[error("the API key `{key}` has two usage plans for the stage `{stage}` of `{api}`")]
     TwoPlans { key: Name, api: Name, stage: Name },
+    #[error("the API key `{0}` has two usage plans for all stages")]
+    TwoPlansForAll(Name),
 }
 
 /// The usage of each key. It survives changes of the plans.
@@ -121,20 +127,19 @@ impl UsagePlans {
     /// Finds the key with this value, and its plan for the stage.
     fn find(&self, value: &str, stage: &Stage) -> Option<(&Name, &Plan)> {
         let key = self.keys.get(&Sha256::of(value.as_bytes())).filter(|key| key.enabled)?;
-        let index = self.plan_indexes.get(&(key.id.clone(), stage.clone()))?;
+        let index_for = |stage| self.plan_indexes.get(&(key.id.clone(), stage));
+        let index = index_for(Some(stage.clone())).or_else(|| index_for(None))?;
         let plan = &self.plans[*index];
         debug_assert!(
-            plan.keys.contains(&key.id) && plan.stages.contains_key(stage),
+            plan.keys.contains(&key.id)
+                && (plan.is_for_all_stages || plan.stages.contains_key(stage)),
             "the index names the plan of another key or stage"
         );
         Some((&key.id, plan))
     }
 }
 
-fn plan_indexes(
-    plans: &[Plan],
-    keys: &BTreeSet<Name>,
-) -> Result<BTreeMap<(Name, Stage), usize>, UsagePlansError> {
+fn plan_indexes(plans: &[Plan], keys: &BTreeSet<Name>) -> Result<PlanIndexes, UsagePlansError> {
     let mut plan_ids = BTreeSet::new();
     let mut plan_indexes = BTreeMap::new();
     for (index, plan) in plans.iter().enumerate() {
@@ -147,10 +152,13 @@ fn plan_indexes(
                 return Err(UsagePlansError::UnknownKey { plan, key });
             }
             for stage in plan.stages.keys() {
-                if plan_indexes.insert((key.clone(), stage.clone()), index).is_some() {
+                if plan_indexes.insert((key.clone(), Some(stage.clone())), index).is_some() {
                     let Stage { api, stage } = stage.clone();
                     return Err(UsagePlansError::TwoPlans { key: key.clone(), api, stage });
                 }
+            }
+            if plan.is_for_all_stages && plan_indexes.insert((key.clone(), None), index).is_some() {
+                return Err(UsagePlansError::TwoPlansForAll(key.clone()));
             }
         }
     }
@@ -244,6 +252,24 @@ mod tests {
         {
             assert_eq!(scenario.admit(value, stage), Err(Refusal::Forbidden), "{value}");
         }
+    }
+
+    #[test]
+    fn a_plan_for_all_stages_applies_where_no_plan_names_the_stage() {
+        let all = |id: &str| Plan {
+            id: id.into(),
+            keys: ["a".into()].into(),
+            is_for_all_stages: true,
+            ..Plan::default()
+        };
+        let quota = Some(Quota::new(1, PeriodName::Day, 0).unwrap());
+        let mut scenario = Scenario::new(plan());
+        scenario.plans = plans(vec![all("all"), Plan { quota, ..plan() }]).unwrap();
+        assert_eq!(scenario.admit_all("value-a", 2), [Ok("a".into()), Err(Refusal::QuotaExceeded)]);
+        assert_eq!(scenario.admit("value-a", "dev"), Ok("a".into()));
+        assert_eq!(scenario.admit("value-b", "dev"), Err(Refusal::Forbidden));
+        let error = plans(vec![all("one"), all("two")]).unwrap_err();
+        assert_eq!(error, UsagePlansError::TwoPlansForAll("a".into()));
     }
 
     #[test]
@@ -353,8 +379,7 @@ mod tests {
             id: "basic".into(),
             keys: ["a".into(), "b".into(), "off".into()].into(),
             stages: BTreeMap::from([(stage("prod"), StageLimits::default())]),
-            throttle: None,
-            quota: None,
+            ..Plan::default()
         }
     }
 
