@@ -177,6 +177,10 @@ fn authorization(token_file: Option<&Path>) -> Result<Option<AsciiMetadataValue>
         Some(file) => {
             let token = text_file::read(file, PEM_BYTES_MAX);
             let token = token.map_err(|error| format!("{}: {error}", file.display()))?;
+            // It is no error, because a node that allows anonymous calls needs no token.
+            if token.trim().is_empty() {
+                print::warning(&format!("{} is empty: write the token to it", file.display()));
+            }
             (file.display().to_string(), token)
         }
         None => match std::env::var(TOKEN_VARIABLE) {

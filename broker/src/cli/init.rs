@@ -142,7 +142,6 @@ fn write(arguments: &InitArguments) -> Result<String, InitError> {
     let cell_token = cell.id.map(|_| secret(cell::TOKEN)).transpose()?;
     let of_cell = cell_token.as_deref().map(|token| cell.settings(token)).unwrap_or_default();
     let more = grant.principal(folder)? + &of_cell + &grant.section(grant::SECRETS);
-    let permissions = grant.backend_permissions(name);
     let events_key = keep(&folder.join(EVENTS_KEY), 0o600, secret::new)?;
     let apis = apis(name, grant, "http://127.0.0.1:9000/", EVENTS_KEY);
     let apis = format!("# Nodes reload this file when it changes.\n{apis}");
@@ -165,9 +164,7 @@ fn write(arguments: &InitArguments) -> Result<String, InitError> {
         }
         keep(&own.join(APIS), apis_mode, || Ok(apis.clone()))?;
         authority.write(&own.join("secrets"), NodeId(node as u32), CERTIFICATE_DAYS)?;
-        keep(&own.join(CONFIG), 0o644, || {
-            Ok(config(name, node, &hosts, &tokens, &permissions, &more))
-        })?;
+        keep(&own.join(CONFIG), 0o644, || Ok(config(name, node, &hosts, &tokens, grant, &more)))?;
         if grant.apis.is_some() {
             let path = own.join(grant::SECRETS);
             std::fs::create_dir_all(&path).map_err(|error| InitError::File { path, error })?;
@@ -180,7 +177,7 @@ fn write(arguments: &InitArguments) -> Result<String, InitError> {
     let advice = cell.advice(folder) + &grant.advice(folder);
     Ok(match json {
         true => summary_json(arguments, (0..count).map(folder_of)),
-        false => secrets_text(folder) + &urls + &next_step(folder, count) + &advice,
+        false => secrets_text(folder, grant) + &urls + &next_step(folder, count) + &advice,
     })
 }
 
@@ -313,7 +310,7 @@ fn next_step(folder: &Path, count: usize) -> String {
     }
 }
 
-fn secrets_text(folder: &Path) -> String {
+fn secrets_text(folder: &Path, grant: &GrantArguments) -> String {
     let at = |file: &str| shown(folder, file);
     format!(
         "{}   the token of your backend\n{}  the token for the command line and the console\n\
@@ -325,7 +322,7 @@ fn secrets_text(folder: &Path) -> String {
         at(METRICS_TOKEN),
         at(HUB_KEY),
         at(EVENTS_KEY)
-    )
+    ) + &grant.token_line(folder)
 }
 
 /// The URLs of the stage that `apis` defines.
@@ -367,7 +364,7 @@ fn config(
     node: usize,
     hosts: &[String],
     tokens: &[String; 3],
-    backend_permissions: &str,
+    grant: &GrantArguments,
     more: &str,
 ) -> String {
     // Nodes at one address need different ports.
@@ -386,6 +383,8 @@ fn config(
     let host = &hosts[node];
     let fabric = if ip_of(host).is_some() { host } else { "0.0.0.0" };
     let local = listener_of(host);
+    let backend_permissions = grant.backend_permissions(name);
+    let operator_permissions = grant.operator_permissions();
     let [backend, operator, metrics] =
         tokens.each_ref().map(|token| Sha256::of(token.trim().as_bytes()));
     format!(
@@ -411,7 +410,7 @@ principals:
     token_sha256: [{backend}]
     hub_keys: [{{ key_file: {HUB_KEY} }}]
   operator:
-    permissions: [\"*/*/admin\", \"*/*/*\"]
+    permissions: [{operator_permissions}]
     token_sha256: [{operator}]
   prometheus:
     permissions: [\"*/*/metrics\"]
@@ -492,7 +491,8 @@ mod tests {
     #[test]
     fn nodes_at_one_address_get_different_ports() {
         let hosts = vec!["127.0.0.1".to_owned(); 3];
-        let text = config(&cluster_name("a").unwrap(), 1, &hosts, &Default::default(), "", "");
+        let grant = GrantArguments::default();
+        let text = config(&cluster_name("a").unwrap(), 1, &hosts, &Default::default(), &grant, "");
         let ports: Vec<_> = text.split("127.0.0.1:").skip(1).map(|rest| &rest[..4]).collect();
         assert_eq!(ports, ["7946", "7956", "7966", "7956", "7956", "8090", "8091", "9100"]);
     }

@@ -5,9 +5,11 @@ use std::path::Path;
 
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{http_get, own_ip};
+use posthorn_chaos::deployments::{reply, saying};
 use posthorn_chaos::eventually;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::process::{Process, binary};
+use serde_json::json;
 use tokio::process::Command;
 
 #[tokio::test]
@@ -99,6 +101,46 @@ async fn the_token_for_prometheus_reads_metrics_and_nothing_else() {
     let drain = format!("node drain 0 --api {} --token-file secrets/metrics.token", node.at("api"));
     let error = posthorn(folder, &drain.split(' ').collect::<Vec<_>>()).await.unwrap_err();
     assert!(error.contains("PERMISSION_DENIED"), "{error}");
+}
+
+#[tokio::test]
+async fn with_a_grant_the_operator_can_roll_back_and_export() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let host = own_ip().to_string();
+    let files = posthorn(folder, &["init", "--host", &host, "--grant", "chat"]).await.unwrap();
+    assert!(files.contains("\nsecrets/deployer.token  the token"), "{files}");
+    let _node = Process::start(&folder.join("posthorn.yaml")).await;
+    let run = async |command: &str, token: &str| {
+        let line = format!("{command} --api {host}:8081 --token-file secrets/{token}.token");
+        posthorn(folder, &line.split(' ').collect::<Vec<_>>()).await
+    };
+    for word in ["good", "bad"] {
+        let document = json!({ "apis": { "chat": saying(word) } });
+        std::fs::write(folder.join("chat.yaml"), document.to_string()).unwrap();
+        run("deploy chat.yaml --stage prod", "deployer").await.unwrap();
+    }
+    run("rollback chat/prod", "operator").await.unwrap();
+    let mut client = Client::connect(&format!("ws://{host}:8080/chat/prod")).await.unwrap();
+    assert_eq!(reply(&mut client).await, "good");
+    assert!(run("apis export", "operator").await.unwrap().contains("good"));
+
+    std::fs::write(folder.join("secrets/blank.token"), "\n").unwrap();
+    let error = run("apis list", "blank").await.unwrap_err();
+    assert!(error.contains("secrets/blank.token is empty"), "{error}");
+}
+
+#[tokio::test]
+async fn the_operator_of_a_helm_release_may_deploy_only_granted_apis() {
+    for (grant, deploy) in [("", ""), (" --grant shop-*", r#", "shop-*/*/deploy""#)] {
+        let folder = tempfile::tempdir().unwrap();
+        let line = format!("init --helm --image posthorn:1{grant}");
+        let files = posthorn(folder.path(), &line.split(' ').collect::<Vec<_>>()).await.unwrap();
+        assert_eq!(files.contains("\nsecrets/deployer.token  "), !grant.is_empty(), "{files}");
+        let values = std::fs::read_to_string(folder.path().join("values.yaml")).unwrap();
+        let permissions = format!(r#"permissions: ["*/*/admin", "*/*/*"{deploy}]"#);
+        assert!(values.contains(&permissions), "{values}");
+    }
 }
 
 #[tokio::test]

@@ -12,9 +12,10 @@ pub(super) const TOKEN: &str = "secrets/deployer.token";
 /// Documents can name every file in this folder, so it has none of the node's own secrets.
 pub(super) const SECRETS: &str = "secrets/deployed";
 
-#[derive(clap::Args)]
+#[derive(Default, clap::Args)]
 pub(super) struct GrantArguments {
     /// Allow `posthorn deploy` for the API with this ID or a prefix such as 'preview-*', and write a token for it.
+    /// The operator's token can then deploy and roll back, too.
     #[arg(long = "grant", value_name = "API", value_parser = apis)]
     pub(super) apis: Option<String>,
     /// An address that deployed APIs may call, such as 'http://*.chat.svc:8080'. Can be repeated.
@@ -38,6 +39,20 @@ impl GrantArguments {
         let own = (!self.covers(name)).then(|| name.to_string());
         let all = own.iter().chain(&self.apis).map(|apis| format!("\"{apis}/*/*\""));
         all.collect::<Vec<_>>().join(", ")
+    }
+
+    /// The entries of the operator's `permissions`. The operator must be able to roll back.
+    pub(super) fn operator_permissions(&self) -> String {
+        let deploy = self.apis.as_ref().map(|apis| format!(", \"{apis}/*/deploy\""));
+        format!("\"*/*/admin\", \"*/*/*\"{}", deploy.unwrap_or_default())
+    }
+
+    /// Its line in the list of secret files.
+    pub(super) fn token_line(&self, folder: &Path) -> String {
+        if self.apis.is_none() {
+            return String::new();
+        }
+        format!("{}  the token of the team or pipeline that deploys\n", shown(folder, TOKEN))
     }
 
     /// Creates the team's token in `folder`, and returns its entry of `principals`.

@@ -109,6 +109,7 @@ impl Release<'_> {
         let nodes_max = self.nodes_max();
         let apis = apis(name, grant, "http://backend:9000/", &format!("{MOUNT}/events.key"));
         let permissions = grant.backend_permissions(name);
+        let operator_permissions = grant.operator_permissions();
         let section = grant.section(&format!("/etc/posthorn-grants/{GRANT_SECRET}"));
         let mount = grant.apis.as_ref().map(|_| format!("grantSecrets: [{GRANT_SECRET}]\n"));
         let mount = mount.unwrap_or_default();
@@ -137,7 +138,7 @@ config:
       token_sha256: ["{backend}"]
       hub_keys: [{{ key_file: {MOUNT}/hub.key }}]
     operator:
-      permissions: ["*/*/admin", "*/*/*"]
+      permissions: [{operator_permissions}]
       token_sha256: ["{operator}"]
     prometheus:
       permissions: ["*/*/metrics"]
@@ -204,7 +205,7 @@ config:
 
     fn summary(&self) -> String {
         let Release { folder, name, namespace, grant, .. } = self;
-        let secrets = secrets_text(folder);
+        let secrets = secrets_text(folder, grant);
         let edge = format!("posthorn.{namespace}");
         let addresses = addresses(name, &edge, &format!("posthorn-api.{namespace}:8081"));
         let addresses = if grant.covers(name) { "" } else { &addresses };
