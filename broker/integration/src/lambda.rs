@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use hyper::{Method, Uri};
-use posthorn_api_gateway::event::answer::Answer as ProxyAnswer;
+use posthorn_api_gateway::event::answer::{Answer as ProxyAnswer, AnswerError};
 use posthorn_api_gateway::event::proxy::Event;
 use posthorn_api_gateway::mapping::aws_service::endpoint_of;
 use posthorn_api_gateway::mapping::parameters::RequestParameters;
@@ -19,6 +19,8 @@ use crate::{Answer, CallError, map};
 const SERVICE: &str = "lambda";
 /// Maximum length of a failed function's reply in the log.
 const ERROR_CHARS_MAX: usize = 300;
+const STATUS_REQUIRED: &str = "the response has no `statusCode`: return 200, or set the \
+                               integration's `accept_without_status_code: true`";
 
 /// The result of a function.
 pub(super) enum Invoked {
@@ -88,6 +90,7 @@ impl AwsClient {
         &self,
         function: &FunctionName,
         parameters: &RequestParameters,
+        is_status_optional: bool,
         event: &Event<'_>,
         caller: Caller<'_>,
     ) -> Result<Answer, CallError> {
@@ -111,8 +114,18 @@ impl AwsClient {
                 // The status of a reply to a message has no meaning: the function has returned, so the call
                 // succeeded.
                 let status = (!event.is_question()).then_some(200);
-                let answer = ProxyAnswer::parse(&body, status)
-                    .map_err(|error| CallError::BadAnswer(format!("{function}: {error}")))?;
+                let answer = match ProxyAnswer::parse(&body, status) {
+                    Err(AnswerError::OnlyStatusMissing) if matches!(event, Event::Connect(_)) => {
+                        if !is_status_optional {
+                            let text = format!("{function}: {STATUS_REQUIRED}");
+                            return Err(CallError::BadAnswer(text));
+                        }
+                        ProxyAnswer::parse(&body, Some(200))
+                    }
+                    parsed => parsed,
+                };
+                let answer =
+                    answer.map_err(|error| CallError::BadAnswer(format!("{function}: {error}")))?;
                 let ProxyAnswer { status: answered, headers, body } = answer;
                 let ignored_status = status.and(Some(answered));
                 Ok(Answer {

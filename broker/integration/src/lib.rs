@@ -306,8 +306,10 @@ impl Integration {
         };
         let clients = &self.clients;
         match &self.kind {
-            IntegrationKind::AwsProxy { function, parameters } => {
-                Box::pin(clients.aws.call_proxy(function, parameters, event, caller)).await
+            IntegrationKind::AwsProxy { function, parameters, is_status_optional } => {
+                let aws = &clients.aws;
+                Box::pin(aws.call_proxy(function, parameters, *is_status_optional, event, caller))
+                    .await
             }
             IntegrationKind::CloudEvent { address, keys } => {
                 Box::pin(cloud_event::call(clients.http_target(address), keys, event, caller)).await

@@ -41,6 +41,8 @@ const CONCURRENCY_DEFAULT: usize = 1024;
 const QUEUE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 /// The end of a `credentials_arn` that stands for the client's own credentials.
 const CLIENTS_CREDENTIALS: &str = ":iam::*:user/*";
+/// API Gateway does not have these keys, so they are errors where they have no effect.
+const OWN_KEYS: [&str; 3] = ["accept_without_status_code", "mock_response", "signing_secret_files"];
 
 /// The part of a reply that selects one of the `integration_responses`, as at API Gateway.
 const BY_STATUS: &str = "$integration.response.statuscode";
@@ -81,7 +83,12 @@ impl Default for ConcurrencyLimits {
 pub enum IntegrationKind {
     /// Sends the Lambda-proxy event to a Lambda function. The function replies as it would to API Gateway.
     /// The parameters are headers only.
-    AwsProxy { function: FunctionName, parameters: Arc<RequestParameters> },
+    AwsProxy {
+        function: FunctionName,
+        parameters: Arc<RequestParameters>,
+        /// Whether a response to `$connect` may lack its status.
+        is_status_optional: bool,
+    },
     /// Sends the event as a CloudEvent, as handlers for Azure Web PubSub expect it. The access keys of the
     /// stage's hub sign it.
     CloudEvent { address: HttpAddress, keys: Vec<AccessKey> },
@@ -145,6 +152,11 @@ pub(super) struct RawIntegration {
     /// HTTP_EVENT only: one or two files, each with a secret from `posthorn secret`. Nodes sign each event with all of them.
     #[serde(default)]
     signing_secret_files: Vec<PathBuf>,
+    /// `AWS_PROXY` only: accept a client if the function's response to `$connect` has no `statusCode`, and no members
+    /// other than `headers`, `multiValueHeaders`, `body` and `isBase64Encoded`. An example is `{}`. By default, such a
+    /// handshake fails with 500. `posthorn import` turns this on.
+    #[serde(default)]
+    accept_without_status_code: bool,
     /// Method of the request. For HTTP, HTTP_PROXY and AWS services other than Lambda.
     #[schemars(extend("default" = "POST"))]
     integration_method: Option<String>,
@@ -294,9 +306,11 @@ impl RawIntegration {
                 address: self.service(place, variables, &parameters)?,
             }),
             IntegrationType::Aws => custom(CustomBackend::Lambda(self.function(place, variables)?)),
-            IntegrationType::AwsProxy => {
-                IntegrationKind::AwsProxy { function: self.function(place, variables)?, parameters }
-            }
+            IntegrationType::AwsProxy => IntegrationKind::AwsProxy {
+                function: self.function(place, variables)?,
+                parameters,
+                is_status_optional: self.accept_without_status_code,
+            },
             IntegrationType::CloudEvent => {
                 let text = self.uri(place, variables)?;
                 let fault = |rule: &str| fault_of_uri(place, rule);
@@ -410,7 +424,8 @@ impl RawIntegration {
     fn refuse_misplaced(&self, place: &str, findings: &Scope<'_>) {
         use IntegrationType::{Aws, AwsProxy, CloudEvent, Grpc, Http, HttpEvent, HttpProxy, Mock};
         let kind = self.integration_type;
-        let places: [(&str, bool, &[IntegrationType]); 9] = [
+        let places: [(&str, bool, &[IntegrationType]); 10] = [
+            ("accept_without_status_code", self.accept_without_status_code, &[AwsProxy]),
             ("signing_secret_files", !self.signing_secret_files.is_empty(), &[HttpEvent]),
             ("mock_response", self.mock_response.is_some(), &[Mock]),
             (
@@ -442,9 +457,7 @@ impl RawIntegration {
                 continue;
             }
             let place = format!("{place}.{key}");
-            if matches!(key, "mock_response" | "signing_secret_files")
-                || matches!(kind, CloudEvent | Grpc | HttpEvent)
-            {
+            if OWN_KEYS.contains(&key) || matches!(kind, CloudEvent | Grpc | HttpEvent) {
                 let rule = format!("is not valid for an integration of type {kind:?}: remove it");
                 findings.error(Fault::new(place, rule));
             } else {

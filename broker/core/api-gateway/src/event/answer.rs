@@ -15,6 +15,8 @@ use posthorn_types::json::{self, Kind, Value};
 
 use crate::route::stringify::stringify;
 
+const OPTIONAL_MEMBERS: [&str; 4] = ["headers", "multiValueHeaders", "body", "isBase64Encoded"];
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     pub status: u16,
@@ -30,6 +32,9 @@ pub enum AnswerError {
     NotAnObject,
     #[error("the response has no integer `statusCode` from 100 to 599")]
     StatusCode,
+    /// No member could be a misspelled status or a rejection, as `status` or `allow` could.
+    #[error("the response has no integer `statusCode` from 100 to 599")]
+    OnlyStatusMissing,
     #[error("`headers` is not an object with string values")]
     Headers,
     #[error("`multiValueHeaders` is not an object with lists of strings")]
@@ -62,6 +67,11 @@ impl Answer {
         } = AnswerFields::of(answer);
         if has_misplaced_header && status_default.is_none() {
             return Err(AnswerError::MisplacedHeader);
+        }
+        let is_optional = |name: &str| OPTIONAL_MEMBERS.contains(&name);
+        if status_default.is_none() && answer.members().all(|(name, _)| is_optional(&name.decode()))
+        {
+            return Err(AnswerError::OnlyStatusMissing);
         }
         Ok(Answer {
             status: status_code
