@@ -2,6 +2,8 @@ AWSTemplateFormatVersion: '2010-09-09'
 Transform: AWS::Serverless-2016-10-31
 Parameters:
   StageName: { Type: String, Default: prod }
+Globals:
+  Function: { CodeUri: ., Runtime: python3.13 }
 Resources:
   Chat:
     Type: AWS::ApiGatewayV2::Api
@@ -30,7 +32,11 @@ Resources:
     Properties:
       ApiId: !Ref Chat
       RouteKey: send
+      RouteResponseSelectionExpression: $default
       Target: !Join ['/', [integrations, !Ref SendIntegration]]
+  SendResponse:
+    Type: AWS::ApiGatewayV2::RouteResponse
+    Properties: { ApiId: !Ref Chat, RouteId: !Ref SendRoute, RouteResponseKey: $default }
   SendIntegration:
     Type: AWS::ApiGatewayV2::Integration
     Properties:
@@ -47,7 +53,9 @@ Resources:
     Properties: { ApiId: !Ref Chat, StageName: !Ref StageName, DeploymentId: !Ref Deployment }
   ConnectFunction:
     Type: AWS::Serverless::Function
-    Properties: { CodeUri: connect/, Handler: app.handler, Runtime: nodejs22.x }
+    Properties: { Handler: template_functions.connect }
   SendFunction:
     Type: AWS::Serverless::Function
-    Properties: { CodeUri: send/, Handler: app.handler, Runtime: nodejs22.x }
+    Properties:
+      Handler: template_functions.send
+      Environment: { Variables: { ROOM: lobby } }

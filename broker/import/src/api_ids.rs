@@ -32,7 +32,7 @@ pub(super) fn make_deployable(resources: &mut [Resource], notes: &mut Notes) {
     }
 }
 
-fn is_websocket_api(resource: &Resource) -> bool {
+pub(super) fn is_websocket_api(resource: &Resource) -> bool {
     let protocol = resource.text("protocol_type").unwrap_or_default();
     resource.kind == Kind::Api && protocol.eq_ignore_ascii_case("WEBSOCKET")
 }

@@ -7,17 +7,22 @@ use serde_json::{Map, Value};
 
 use crate::functions::{Functions, Progress, Stack, kind_of};
 use crate::gaps::reason;
+use crate::lambda::{self, Function};
 use crate::nesting::{self, is_nested_stack};
 use crate::omissions::OmittedConnect;
-use crate::{Document, Kind, Note, Notes, Resource, snake_case};
+use crate::{Document, Kind, Note, Notes, Resource, snake_case, stand_ins};
 
 /// Properties whose members have names of CloudFormation. These are converted to snake case, too.
 const GROUPS: &[&str] = &["access_log_settings", "default_route_settings", "jwt_configuration"];
 /// Properties whose members have names of the user, and contain such a group each.
 const MAPS_OF_GROUPS: &[&str] = &["request_parameters", "route_settings"];
 
-/// The templates may nest each other, and import each other's exports.
-pub(super) fn resources(templates: &[&Document], notes: &mut Notes) -> Vec<Resource> {
+/// The templates may nest each other, and import each other's exports. Their Lambda functions are added to `lambdas`.
+pub(super) fn resources(
+    templates: &[&Document],
+    lambdas: &mut Vec<Function>,
+    notes: &mut Notes,
+) -> Vec<Resource> {
     let instances = nesting::instances(templates, notes);
     let all = instances.iter().map(|one| Stack::new(&templates[one.file].content, one));
     let mut all: Vec<_> = all.collect();
@@ -46,8 +51,14 @@ pub(super) fn resources(templates: &[&Document], notes: &mut Notes) -> Vec<Resou
             resources.extend(resources_of(stack, template, notes));
         }
     }
-    for stack in stacks.filter(|stack| !stack.is_turned_off()) {
-        note_unknown_names(stack, templates[stack.own.instance.file], notes);
+    let stacks: Vec<_> = stacks.filter(|stack| !stack.is_turned_off()).collect();
+    for stack in &stacks {
+        note_unknown_names(*stack, templates[stack.own.instance.file], notes);
+    }
+    // This comes last, so that no stand-in reaches the definition.
+    progress.stand_ins.set(Some(stand_ins::of));
+    for stack in stacks {
+        lambdas.extend(lambda::of_stack(stack, templates[stack.own.instance.file]));
     }
     replace_deployed_ids(&all, &mut resources);
     resources

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use crate::functions::text_of;
 use crate::gaps::reason;
 use crate::omissions::OmittedConnect;
-use crate::{Converted, ImportError, Kind, Note, Notes, Resource};
+use crate::{Application, Converted, ImportError, Kind, Note, Notes, Resource};
 
 const CONNECT: &str = "$connect";
 const DISCONNECT: &str = "$disconnect";
@@ -28,7 +28,11 @@ pub(super) struct DefinitionBuilder<'a> {
     errors: Vec<Note>,
 }
 
-pub(super) fn convert(resources: &[Resource], notes: Notes) -> Result<Converted, ImportError> {
+pub(super) fn convert(
+    resources: &[Resource],
+    application: Application,
+    notes: Notes,
+) -> Result<Converted, ImportError> {
     let mut builder = DefinitionBuilder { resources, notes: notes.warnings, errors: notes.errors };
     let (mut apis, mut domain_names) = (Map::new(), BTreeMap::<String, Vec<Value>>::new());
     for api in resources.iter().filter(|resource| resource.kind == Kind::Api) {
@@ -63,7 +67,7 @@ pub(super) fn convert(resources: &[Resource], notes: Notes) -> Result<Converted,
         let names = names.map(|(name, mappings)| (name, json!({ "api_mappings": mappings })));
         definition["domain_names"] = Value::Object(names.collect());
     }
-    Ok(Converted { definition, notes: warnings })
+    Ok(Converted { definition, notes: warnings, application })
 }
 
 impl<'a> DefinitionBuilder<'a> {
@@ -80,6 +84,11 @@ impl<'a> DefinitionBuilder<'a> {
     ) -> impl Iterator<Item = &'a Resource> + use<'a> {
         let resources = self.resources.iter().filter(move |resource| resource.kind == kind);
         resources.filter(move |resource| resource.text(property) == Some(&parent.id))
+    }
+
+    pub(super) fn is_target_of_connect(&self, target: &str) -> bool {
+        let mut routes = self.resources.iter().filter(|one| one.text("route_key") == Some(CONNECT));
+        routes.any(|route| route.text("target") == Some(target))
     }
 
     /// Copies the properties that have the same name in the definition.

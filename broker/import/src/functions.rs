@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::gaps::{gap, reason, unknown};
+use crate::gaps::{SECRET, gap, reason, unknown};
 use crate::nesting::{INHERITED, Instance};
 use crate::{Kind, Parameters, snake_case, unique_key};
 
@@ -21,7 +21,8 @@ const DEPTH_MAX: usize = 48;
 const TEXT_BYTES_MAX: usize = 1024 * 1024;
 const API_GATEWAY: &str = "AWS::ApiGatewayV2::";
 /// The property that `Ref` returns for a resource type, if the template sets it.
-const NAMES: &[(&str, &str)] = &[
+pub(super) const NAMES: &[(&str, &str)] = &[
+    ("AWS::DynamoDB::GlobalTable", "TableName"),
     ("AWS::DynamoDB::Table", "TableName"),
     ("AWS::Events::EventBus", "Name"),
     ("AWS::Kinesis::Stream", "Name"),
@@ -45,7 +46,12 @@ pub(super) struct Progress {
     steps: Cell<usize>,
     depth: Cell<usize>,
     is_naming_exports: Cell<bool>,
+    /// Set while values are for `posthorn dev`. Secrets then become gaps.
+    pub(super) stand_ins: Cell<Option<StandIns>>,
 }
+
+/// Gives a value to a reference that only the deployed stack knows.
+type StandIns = fn(Functions<'_>, &str) -> Option<String>;
 
 /// A template, and the state of its evaluation.
 pub(super) struct Stack<'a> {
@@ -74,6 +80,7 @@ impl Progress {
             steps: Cell::new(STEPS_MAX * templates),
             depth: Cell::new(0),
             is_naming_exports: Cell::new(false),
+            stand_ins: Cell::new(None),
         }
     }
 }
@@ -156,6 +163,9 @@ impl<'a> Functions<'a> {
 
     /// A gap that names the option for this stack alone.
     fn unknown(&self, reference: &str) -> Value {
+        if let Some(value) = self.progress.stand_ins.get().and_then(|of| of(*self, reference)) {
+            return value.into();
+        }
         let path = if INHERITED.contains(&reference) { "" } else { &self.own.instance.path };
         unknown(&format!("{path}{reference}"))
     }
@@ -367,7 +377,7 @@ impl<'a> Functions<'a> {
         bounded(filled)
     }
 
-    fn reference(&self, name: &str) -> Value {
+    pub(super) fn reference(&self, name: &str) -> Value {
         let resource = &self.own.template["Resources"][name];
         if let Some(kind) = kind_of(resource) {
             return match kind {
@@ -417,7 +427,12 @@ impl<'a> Functions<'a> {
 
     /// Converts the value of a parameter, which may be a list.
     fn as_parameter(&self, name: &str, value: &str) -> Value {
-        let kind = self.own.template["Parameters"][name]["Type"].as_str().unwrap_or_default();
+        let parameter = &self.own.template["Parameters"][name];
+        let is_secret = text_of(&parameter["NoEcho"]).eq_ignore_ascii_case("true");
+        if is_secret && self.progress.stand_ins.get().is_some() {
+            return gap(SECRET);
+        }
+        let kind = parameter["Type"].as_str().unwrap_or_default();
         match kind.contains("List") {
             true => value.split(',').map(str::trim).collect(),
             false => value.into(),
@@ -463,7 +478,7 @@ impl<'a> Functions<'a> {
         }
     }
 
-    fn function_name(&self, id: &str) -> Value {
+    pub(super) fn function_name(&self, id: &str) -> Value {
         let given = self.own.given.get(id).map(|name| name.as_str().into());
         given.or_else(|| self.property(id, "FunctionName")).unwrap_or_else(|| {
             self.own.nameless.borrow_mut().insert(id.to_owned());
@@ -489,7 +504,7 @@ impl<'a> Functions<'a> {
     }
 
     /// A property of a resource in the template, or None.
-    fn property(&self, resource: &str, property: &str) -> Option<Value> {
+    pub(super) fn property(&self, resource: &str, property: &str) -> Option<Value> {
         let written = self.own.template["Resources"][resource]["Properties"].get(property)?;
         let place = format!("{resource}.{property}");
         let value = self.follow(&place, |why| gap(&why), || self.compute(written));

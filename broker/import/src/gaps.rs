@@ -8,6 +8,8 @@ use serde_json::Value;
 
 /// Encloses the reason. Templates cannot contain this character, because YAML forbids it.
 const MARK: char = '\0';
+/// The reason for a value that must not be printed.
+pub(super) const SECRET: &str = "it is a secret";
 
 pub(super) fn gap(why: &str) -> Value {
     Value::String(format!("{MARK}{}{MARK}", why.replace(MARK, "")))

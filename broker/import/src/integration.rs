@@ -58,6 +58,10 @@ impl<'a> DefinitionBuilder<'a> {
         if function.is_some() {
             self.keep_invoke_headers(integration, &mut definition);
         }
+        let target = format!("integrations/{}", integration.id);
+        if kind == "AWS_PROXY" && self.is_target_of_connect(&target) {
+            definition.insert("accept_without_status_code".to_owned(), true.into());
+        }
         self.note_absent(integration, uri);
         if is_custom {
             self.add_responses(integration, is_answered, &mut definition);

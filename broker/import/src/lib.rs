@@ -8,14 +8,17 @@
 mod api_ids;
 mod cloudformation;
 mod definition;
+mod dev_command;
 mod functions;
 mod gaps;
 mod integration;
+mod lambda;
 mod nesting;
 mod omissions;
 mod pulumi;
 mod references;
 mod serverless;
+mod stand_ins;
 mod template_parser;
 mod terraform;
 
@@ -24,10 +27,12 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::path::{Path, PathBuf};
 
 use posthorn_base::text_file;
 use serde_json::{Map, Value};
 
+pub use crate::dev_command::{Application, DevCommand};
 use crate::omissions::OmittedConnect;
 use crate::template_parser::Parsed;
 
@@ -46,6 +51,8 @@ pub struct File {
 struct Document {
     /// None if it is the only one.
     name: Option<String>,
+    /// The folder of the file.
+    folder: PathBuf,
     content: Value,
     /// The paths of keys that occur more than once.
     repeated: BTreeSet<String>,
@@ -58,6 +65,7 @@ pub struct Converted {
     pub definition: Value,
     /// Settings that were not converted, or that require further steps.
     pub notes: Vec<Note>,
+    pub application: Application,
 }
 
 /// A message about a property of a resource.
@@ -191,6 +199,7 @@ pub fn convert(files: &[File]) -> Result<Converted, ImportError> {
         serverless::expand(&mut content);
         Ok(Document {
             name: (files.len() > 1).then(|| name.clone()),
+            folder: Path::new(name).with_file_name(""),
             content,
             repeated,
             given: given.clone(),
@@ -201,12 +210,17 @@ pub fn convert(files: &[File]) -> Result<Converted, ImportError> {
         documents.iter().partition(|one| is_template(&one.content));
     let mut notes = Notes::default();
     notes.warnings.extend(documents.iter().flat_map(Document::repetitions));
-    let mut resources = cloudformation::resources(&templates, &mut notes);
+    let mut functions = Vec::new();
+    let mut resources = cloudformation::resources(&templates, &mut functions, &mut notes);
     for document in others {
         let Document { content, given, .. } = document;
-        let found = match values_of_terraform(content) {
-            Some(values) => terraform::resources(content, values, given, &mut notes),
-            None => pulumi::resources(resources_of_pulumi(content).unwrap_or_default(), &mut notes),
+        let found = if let Some(values) = values_of_terraform(content) {
+            functions.extend(lambda::of_terraform(document, values));
+            terraform::resources(content, values, given, &mut notes)
+        } else {
+            let exported = resources_of_pulumi(content).unwrap_or_default();
+            functions.extend(lambda::of_pulumi(document, exported));
+            pulumi::resources(exported, &mut notes)
         };
         resources.extend(
             found
@@ -223,7 +237,13 @@ pub fn convert(files: &[File]) -> Result<Converted, ImportError> {
             notes.errors.push(Note::new(&resource.address, "", text));
         }
     }
-    definition::convert(&resources, notes)
+    let websocket_apis = resources.iter().filter(|one| api_ids::is_websocket_api(one));
+    let application = Application {
+        functions,
+        api_ids: websocket_apis.map(|api| api.id.clone()).collect(),
+        given: files.iter().flat_map(|file| file.given.clone()).collect(),
+    };
+    definition::convert(&resources, application, notes)
 }
 
 /// Whether a text has one of the formats that [`convert`] reads.
@@ -235,6 +255,11 @@ fn read(text: &str) -> Result<Parsed, String> {
     let why = match template_parser::read(text) {
         Ok(Parsed { value: Value::Null, .. }) => "is empty, or has only comments".to_owned(),
         Ok(own) if has_known_format(&own.value) => return Ok(own),
+        Ok(own) if own.value.get("service").and(own.value.get("provider")).is_some() => {
+            "is a file of the Serverless Framework: run `serverless package`, and import \
+             .serverless/cloudformation-template-update-stack.json"
+                .to_owned()
+        }
         Ok(_) => "is neither a CloudFormation template nor the output of `terraform show -json` or `pulumi stack export`: \
                   it has no `Resources`, `values`, `planned_values` or `deployment`"
             .to_owned(),

@@ -230,7 +230,7 @@ fn path_of(template: &Document) -> PathBuf {
 }
 
 /// Makes a path absolute, and resolves `.` and `..` without the file system.
-fn normalized(path: &Path) -> PathBuf {
+pub(super) fn normalized(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let mut normal = PathBuf::new();
     for step in path.components().filter(|step| *step != Component::CurDir) {

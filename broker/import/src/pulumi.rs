@@ -40,7 +40,9 @@ fn resource(exported: &Value) -> Option<Resource> {
     let kind = Kind::named(&snake_case(name))?;
     let address = exported["urn"].as_str()?.rsplit("::").next()?.to_owned();
     let members = ["inputs", "outputs"].into_iter().filter_map(|part| exported[part].as_object());
-    let properties = members.flatten().map(|(name, value)| as_in_terraform(name, revealed(value)));
+    let properties = members
+        .flatten()
+        .map(|(name, value)| as_in_terraform(name, without_marks(value, plaintext_of)));
     let properties = normalized(kind, properties.collect());
     let id = exported["id"].as_str().unwrap_or(&address).to_owned();
     Some(Resource { key: key_of(&address), address, kind, id, properties })
@@ -64,22 +66,23 @@ fn as_in_terraform(name: &str, value: Value) -> (String, Value) {
     }
 }
 
-/// Replaces secrets by their values, and removes Pulumi's lists of defaults.
-fn revealed(value: &Value) -> Value {
+fn plaintext_of(secret: &Value) -> Value {
+    let plain = secret["plaintext"].as_str().and_then(|text| serde_json::from_str(text).ok());
+    plain.unwrap_or_else(|| gap("is a secret: export the stack with --show-secrets"))
+}
+
+/// Replaces secrets, and removes Pulumi's lists of defaults.
+pub(super) fn without_marks(value: &Value, replace: fn(&Value) -> Value) -> Value {
     match value {
-        Value::Object(members) if members.contains_key(SIGNATURE) => {
-            let plain =
-                value["plaintext"].as_str().and_then(|text| serde_json::from_str(text).ok());
-            plain.unwrap_or_else(|| gap("is a secret: export the stack with --show-secrets"))
-        }
+        Value::Object(members) if members.contains_key(SIGNATURE) => replace(value),
         Value::Object(members) => {
             let members = members.iter().filter(|(name, _)| *name != "__defaults");
             members
-                .map(|(name, value)| (name.clone(), revealed(value)))
+                .map(|(name, value)| (name.clone(), without_marks(value, replace)))
                 .collect::<Map<_, _>>()
                 .into()
         }
-        Value::Array(items) => items.iter().map(revealed).collect(),
+        Value::Array(items) => items.iter().map(|item| without_marks(item, replace)).collect(),
         plain => plain.clone(),
     }
 }

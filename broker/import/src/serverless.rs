@@ -1,4 +1,5 @@
-//! Replaces each `AWS::Serverless::WebSocketApi` of a template with the resources that SAM creates for it.
+//! Replaces each `AWS::Serverless::WebSocketApi` of a template with the resources that SAM creates for it, and applies
+//! the section `Globals` to functions.
 
 use serde_json::{Map, Value, json};
 
@@ -9,7 +10,13 @@ const STAGE_PROPERTIES: &[&str] =
 
 pub(super) fn expand(template: &mut Value) {
     let globals = template["Globals"]["WebSocketApi"].as_object().cloned().unwrap_or_default();
+    let of_functions = template["Globals"]["Function"].clone();
     let Some(Value::Object(resources)) = template.get_mut("Resources") else { return };
+    for written in resources.values_mut().filter(|one| one["Type"] == "AWS::Serverless::Function") {
+        let mut properties = of_functions.clone();
+        merge(&mut properties, &written["Properties"]);
+        written["Properties"] = properties;
+    }
     for (id, written) in resources.clone() {
         if written["Type"] != "AWS::Serverless::WebSocketApi" {
             continue;

@@ -457,7 +457,7 @@ fn a_reserved_id_is_replaced_by_the_name_if_that_is_free() {
              Shop: {{ Type: AWS::ApiGatewayV2::Api, Properties: {{ ProtocolType: WEBSOCKET }} }}\n  \
              M: {{ Type: AWS::ApiGatewayV2::ApiMapping, Properties: {{ ApiId: !Ref Api, Stage: prod, DomainName: a.test }} }}\n"
         );
-        let Converted { definition, notes } = convert(&template, &Parameters::new()).unwrap();
+        let Converted { definition, notes, .. } = convert(&template, &Parameters::new()).unwrap();
         assert_eq!(definition["apis"][expected]["name"], name);
         assert!(definition["apis"]["Shop"]["name"].is_null());
         assert_eq!(definition["domain_names"]["a.test"]["api_mappings"][0]["api_id"], expected);

@@ -1,11 +1,13 @@
 //! `posthorn import`: converts an API of API Gateway to an API definition file.
 
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use posthorn_base::text_file;
 use posthorn_config::check_definitions;
 use posthorn_import::{
-    Converted, File, ImportError, Note, Parameters, convert, is_convertible, parameters_of_stack,
+    Converted, DevCommand, File, ImportError, Note, Parameters, convert, is_convertible,
+    parameters_of_stack,
 };
 use serde_json::Value;
 
@@ -88,7 +90,7 @@ fn warn_of_unknown_parameters(parameters: &[(String, String)], files: &[File]) {
 
 /// Prints the definition, after the same validation as `posthorn check`.
 fn print_converted(converted: &Converted, is_json: bool) -> Exit {
-    let Converted { definition, notes } = converted;
+    let Converted { definition, notes, application } = converted;
     print_notes(notes);
     let text = match yaml(definition) {
         Ok(text) => text,
@@ -106,6 +108,7 @@ fn print_converted(converted: &Converted, is_json: bool) -> Exit {
             for warning in warnings {
                 print::warning(&format!("{}: {}", warning.key, warning.rule));
             }
+            print_dev_command(&DevCommand::new(application, definition, &Path::is_file));
             print::hint(
                 "Deploy the output with `posthorn deploy FILE`, or list it in `api_files`.",
             );
@@ -118,6 +121,25 @@ fn print_converted(converted: &Converted, is_json: bool) -> Exit {
             Exit::Failed
         }
     }
+}
+
+/// Uses standard error even with `--json`, because standard output must remain a valid API file.
+fn print_dev_command(command: &DevCommand<'_>) {
+    command.warnings().for_each(|warning| print::warning(&print::plain(&warning)));
+    // On macOS, the path stays below `/dev`.
+    let output = Path::new("/dev/stdout").canonicalize().ok();
+    let output = output.filter(|file| file.is_file() && !file.starts_with("/dev/fd"));
+    let Some(text) = command.text(output.as_deref().unwrap_or(Path::new("api.yaml"))) else {
+        return;
+    };
+    let save = if output.is_some() { "" } else { "Save the output as api.yaml. " };
+    let lines: Vec<_> = text.lines().map(print::plain).collect();
+    let _ = writeln!(
+        io::stderr(),
+        "{save}This command runs the application locally. If it uses other AWS services, add \
+         --aws-endpoint with the URL of an emulator.\n\n{}\n",
+        lines.join("\n")
+    );
 }
 
 fn print_notes(notes: &[Note]) {

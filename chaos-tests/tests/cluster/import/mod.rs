@@ -1,6 +1,7 @@
 //! `posthorn import` converts files like those that tools for API Gateway write.
 
 mod stacks;
+mod statuses;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -32,7 +33,11 @@ fn a_template_of_the_cdk_is_converted() {
             },
         },
         "integrations": {
-            integration: { "integration_type": "AWS_PROXY", "integration_uri": "relay-join" },
+            integration: {
+                "integration_type": "AWS_PROXY",
+                "integration_uri": "relay-join",
+                "accept_without_status_code": true,
+            },
             mock: {
                 "integration_type": "MOCK",
                 "request_templates": { "application/json": "{\"statusCode\":200}" },
@@ -43,7 +48,7 @@ fn a_template_of_the_cdk_is_converted() {
         "stages": { "live": { "clients": ["plain"] } },
     } } });
     assert_eq!(definition, expected);
-    assert_eq!(notes.len(), 3, "{notes:#?}");
+    assert_eq!(notes.len(), 4, "{notes:#?}");
     assert!(
         notes[0].starts_with(
             "warning: RelayconnectRoute8D7E2A90: authorization_type: add `principals`"
@@ -51,6 +56,7 @@ fn a_template_of_the_cdk_is_converted() {
     );
     assert!(notes[1].starts_with(&format!("warning: {mock}: integration_responses: ")));
     assert!(notes[2].contains("request_templates.application/json: is never selected"));
+    assert!(notes[3].starts_with("warning: relay-join: cannot run locally: "));
 }
 
 #[test]
@@ -115,6 +121,7 @@ fn a_template_of_the_serverless_framework_is_converted() {
         "integrations": { "ConnectWebsocketsIntegration": {
             "integration_type": "AWS_PROXY",
             "integration_uri": "board-dev-connect",
+            "accept_without_status_code": true,
         } },
         "stages": { "dev": {
             "clients": ["plain"],
@@ -123,7 +130,9 @@ fn a_template_of_the_serverless_framework_is_converted() {
         } },
     } } });
     assert_eq!(definition, expected);
-    assert!(matches!(&notes[..], [only] if only.contains("rename the API")), "{notes:#?}");
+    assert_eq!(notes.len(), 2, "{notes:#?}");
+    assert!(notes[0].contains("rename the API"));
+    assert!(notes[1].starts_with("warning: board-dev-auth, board-dev-connect: cannot run locally"));
 }
 
 #[test]
@@ -160,6 +169,7 @@ fn a_state_and_a_plan_of_terraform_are_converted() {
             "integration_type": "AWS_PROXY",
             "integration_uri": "arn:aws:lambda:eu-west-1:123456789012:function:feed",
             "timeout_in_millis": 29000,
+            "accept_without_status_code": true,
         } },
         "stages": { "live": { "clients": ["plain"], "route_settings": { "$default": {
             "throttling_rate_limit": 10,
@@ -198,7 +208,9 @@ async fn an_imported_sam_application_calls_its_functions() {
     std::fs::write(&names, resources.to_string()).unwrap();
     let template = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/template.yaml");
     let output = posthorn(&["import", template, "--resources", names.to_str().unwrap()]);
-    assert_eq!(text(&output.stderr), "");
+    let notes = text(&output.stderr);
+    assert!(notes.starts_with("Save the output as api.yaml."), "{notes}");
+    assert!(notes.contains("--function-env chat-SendFunction-4KX:ROOM=lobby"), "{notes}");
     assert!(output.status.success());
 
     let lambda = Lambda::start(|_, _| Ok(json!({ "statusCode": 200 }))).await;
@@ -229,6 +241,7 @@ fn errors_name_the_missing_value_and_the_option_to_add() {
     for (content, expected) in [
         ("Resources: {}", "has no WebSocket API"),
         ("services: {}", "is neither a CloudFormation template nor"),
+        ("{ service: a, provider: {} }", "is a file of the Serverless Framework: run"),
         ("a: [", "is neither JSON nor YAML"),
         ("{\"values\": {}}", "has no WebSocket API"),
         ("", "is empty"),

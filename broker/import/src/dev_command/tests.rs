@@ -1,0 +1,266 @@
+//! Tests of the command for each tool's files.
+
+use serde_json::json;
+
+use super::*;
+use crate::{File, convert};
+
+/// An API that invokes the function `Send`, without the function.
+const API: &str = "
+Resources:
+  Chat: { Type: AWS::ApiGatewayV2::Api, Properties: { ProtocolType: WEBSOCKET } }
+  Live: { Type: AWS::ApiGatewayV2::Stage, Properties: { ApiId: !Ref Chat, StageName: live } }
+  Invoke:
+    Type: AWS::ApiGatewayV2::Integration
+    Properties: { ApiId: !Ref Chat, IntegrationType: AWS_PROXY, IntegrationUri: !GetAtt Send.Arn }
+";
+const SEND: &str = "--function Send=app/src:lib/send.handler";
+const SCRIPT: &str = "app/src/lib/send.js";
+
+#[derive(Debug)]
+struct Printed {
+    /// The lines of the command after the first.
+    options: Vec<String>,
+    warnings: Vec<String>,
+}
+
+/// Imports the file `name`. Only the file `code` exists.
+fn import(name: &str, text: &str, code: &str, given: &[(&str, &str)]) -> Printed {
+    let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    let file = File { name: name.to_owned(), text: text.to_owned(), given: given.collect() };
+    let converted = convert(&[file]).unwrap();
+    let is_file = |path: &Path| normalized(path) == normalized(Path::new(code));
+    let command = DevCommand::new(&converted.application, &converted.definition, &is_file);
+    let text = command.text(Path::new("api.yaml")).unwrap_or_default();
+    let options = text.split(" \\\n  ").skip(1).map(str::to_owned).collect();
+    Printed { options, warnings: command.warnings().collect() }
+}
+
+/// The option or the warning for one variable. `more` continues the section `Resources`.
+fn variable(key: &str, value: &str, more: &str) -> String {
+    let template = format!(
+        "{API}  Send:
+    Type: AWS::Serverless::Function
+    Properties:
+      CodeUri: src
+      Handler: lib/send.handler
+      Runtime: nodejs22.x
+      Environment: {{ Variables: {{ {key}: {value} }} }}\n{more}"
+    );
+    let Printed { options, warnings } = import("app/template.yaml", &template, SCRIPT, &[]);
+    let (function, options) = options.split_last().unwrap();
+    assert_eq!(function, SEND);
+    [options, &warnings].concat().join(" ")
+}
+
+#[test]
+fn the_code_is_found_where_each_tool_keeps_it() {
+    let asset = "Metadata: { 'aws:asset:path': asset.5f }";
+    for (name, kind, code, more, folder) in [
+        ("app/sam.yaml", "Serverless", "CodeUri: ./src/", "", "app/src"),
+        ("sam.yaml", "Serverless", "", "", "."),
+        ("app/plain.yaml", "Lambda", "Code: src", "", "app/src"),
+        ("app/.serverless/a.json", "Lambda", "Code: { S3Key: serverless/a/b.zip }", "", "app"),
+        ("cdk.out/a.json", "Lambda", "Code: { S3Key: 9c.zip }", asset, "cdk.out/asset.5f"),
+        ("saved.yaml", "Lambda", "Code: { S3Key: 9c.zip }", asset, "cdk.out/asset.5f"),
+        ("cdk.out/a.json", "Lambda", "Code: { S3Key: 9c.zip }", "", "cdk.out/asset.9c"),
+    ] {
+        let properties = format!("{{ Handler: lib.send.handle, Runtime: python3.13, {code} }}");
+        let function =
+            format!("{{ Type: AWS::{kind}::Function, Properties: {properties}, {more} }}");
+        let file = format!("{folder}/lib/send.py");
+        let printed = import(name, &format!("{API}  Send: {function}"), &file, &[]);
+        let expected = format!("--function Send={folder}:lib.send.handle");
+        assert_eq!((printed.options, printed.warnings), (vec![expected], vec![]), "{name}");
+    }
+}
+
+#[test]
+fn functions_inherit_globals_and_share_equal_variables() {
+    let template = format!(
+        "{API}  Send:
+    Type: AWS::Serverless::Function
+    Properties: {{ Handler: lib/send.handler, Environment: {{ Variables: {{ LEVEL: 2 }} }} }}
+  Guard:
+    Type: AWS::Serverless::Function
+    Properties: {{ FunctionName: guard, Handler: lib/send.guard, AutoPublishAlias: live }}
+  Unused: {{ Type: AWS::Serverless::Function, Properties: {{ Handler: lib/send.other }} }}
+  Door:
+    Type: AWS::ApiGatewayV2::Authorizer
+    Properties: {{ ApiId: !Ref Chat, AuthorizerType: REQUEST, AuthorizerUri: !Ref Guard.Alias }}
+Globals:
+  Function:
+    CodeUri: src
+    Runtime: nodejs22.x
+    Environment: {{ Variables: {{ LEVEL: 1, ROOM: it's $HOME }} }}"
+    );
+    let given = [("AWS::Region", "eu-west-1"), ("AWS::AccountId", "123456789012")];
+    let expected = [
+        r"--env 'ROOM=it'\''s $HOME'",
+        SEND,
+        "--function-env Send:LEVEL=2",
+        "--function guard=app/src:lib/send.guard",
+        "--function-env guard:LEVEL=1",
+    ];
+    let printed = import("app/template.yaml", &template, SCRIPT, &given);
+    assert_eq!(printed.options, expected);
+    assert!(printed.warnings.is_empty(), "{printed:?}");
+}
+
+#[test]
+fn resources_get_their_stated_names_or_their_logical_ids() {
+    let more = "  Rooms: { Type: AWS::DynamoDB::Table }
+  Users: { Type: AWS::DynamoDB::Table, Properties: { TableName: !Sub '${AWS::StackName}-users' } }
+  Jobs: { Type: AWS::SQS::Queue, Properties: { QueueName: jobs } }
+  News: { Type: AWS::SNS::Topic }";
+    for (value, expected) in [
+        ("!Ref Rooms", "Rooms"),
+        ("!Ref Users", "local-users"),
+        ("!GetAtt Jobs.QueueUrl", "jobs"),
+        ("!Ref News", "arn:aws:sns:us-east-1:123456789012:News"),
+    ] {
+        assert_eq!(variable("A", value, more), format!("--env A={expected}"));
+    }
+}
+
+#[test]
+fn only_the_addresses_of_the_api_become_local() {
+    let more = "  Mapping:
+    Type: AWS::ApiGatewayV2::ApiMapping
+    Properties: { ApiId: !Ref Chat, DomainName: ws.example.com, Stage: live, ApiMappingKey: v1 }";
+    for (value, expected) in [
+        (
+            "!Sub 'https://${Chat}.execute-api.${AWS::Region}.${AWS::URLSuffix}/${Live}'",
+            "https://127.0.0.1:8080/live",
+        ),
+        ("!Sub '${Chat}.execute-api.eu-west-1.amazonaws.com'", "127.0.0.1:8080"),
+        ("!Sub '${Chat.ApiEndpoint}/live'", "wss://127.0.0.1:8080/live"),
+        ("https://ws.example.com/v1/@connections", "https://127.0.0.1:8080/live/@connections"),
+        ("ws.example.com", "127.0.0.1:8080"),
+    ] {
+        assert_eq!(variable("A", value, more), format!("--base-port 8080 --env A={expected}"));
+    }
+    for other in ["https://other.execute-api.eu-west-1.amazonaws.com/live", "ws.example.com.au"] {
+        assert_eq!(variable("A", other, more), format!("--env A={other}"));
+    }
+    assert!(variable("A", "!Ref Chat", "").starts_with("--env A=Chat Send: A is the API's ID"));
+}
+
+#[test]
+fn secrets_and_unknown_values_are_named_but_not_printed() {
+    let more = "Parameters:
+  Hidden: { Type: String, NoEcho: true, Default: made-up }
+  Open: { Type: String }";
+    for (key, value, why) in [
+        ("A", "!Sub 'Bearer ${Hidden}'", "it is a secret"),
+        ("A", "!Select [0, !Split ['-', !Ref Hidden]]", "it is a secret"),
+        ("A", "'postgres://me:made-up@db/chat'", "it may be a secret"),
+        ("JWT_SECRET", "made-up", "it may be a secret"),
+        ("A", "'{{resolve:ssm:level}}'", "only AWS can resolve it"),
+        ("A", "!Ref Open", "`Open` is not known: add --parameter 'Open=VALUE'"),
+        ("A", r#""a\nb""#, "it has a line break or a control character"),
+    ] {
+        let expected = format!("Send: needs --env {key}=VALUE to run locally, because {why}");
+        assert_eq!(variable(key, value, more), expected);
+    }
+}
+
+#[test]
+fn a_function_that_cannot_run_is_named_with_the_remedy() {
+    let template = |properties: &str| {
+        let properties = format!("{{ Handler: lib/send.handler, {properties} }}");
+        format!("{API}  Send: {{ Type: AWS::Serverless::Function, Properties: {properties} }}")
+    };
+    for (properties, why) in [
+        ("Runtime: java21", "its runtime `java21` is neither"),
+        ("Runtime: nodejs22.x", "it is written in TypeScript"),
+        ("Runtime: python3.13, InlineCode: pass", "its code is inside the template"),
+        ("Runtime: nodejs22.x, CodeUri: 's3://a/b'", "the handler's file was not found"),
+    ] {
+        let printed = import("template.yaml", &template(properties), "lib/send.ts", &[]);
+        let expected = format!("Send: cannot run locally: {why}");
+        assert!(printed.options.is_empty(), "{printed:?}");
+        assert!(
+            matches!(&printed.warnings[..], [one] if one.starts_with(&expected)),
+            "{printed:?}"
+        );
+    }
+    for name in ["Send.Code", "*.Code"] {
+        let template = template("Runtime: nodejs22.x");
+        let printed = import("template.yaml", &template, SCRIPT, &[(name, "app/src")]);
+        assert_eq!(printed.options, [SEND]);
+    }
+}
+
+fn of_terraform(kind: &str, values: &Value) -> Value {
+    json!({ "address": format!("{kind}.a"), "type": kind, "name": "a", "values": values })
+}
+
+/// The API `x1`, and its function with these variables.
+fn terraform_resources(environment: &Value) -> Vec<Value> {
+    let api = json!({ "id": "x1", "protocol_type": "WEBSOCKET" });
+    let invoke =
+        json!({ "api_id": "x1", "integration_type": "AWS_PROXY", "integration_uri": "Send" });
+    let function = json!({
+        "function_name": "Send", "handler": "lib/send.handler", "runtime": "nodejs22.x",
+        "filename": "./send.zip", "environment": [environment],
+    });
+    vec![
+        of_terraform("aws_lambda_function", &function),
+        of_terraform("aws_apigatewayv2_api", &api),
+        of_terraform("aws_apigatewayv2_integration", &invoke),
+    ]
+}
+
+fn archive() -> Value {
+    of_terraform("archive_file", &json!({ "output_path": "./send.zip", "source_dir": "./src" }))
+}
+
+#[test]
+fn a_state_of_terraform_has_the_code_and_the_variables() {
+    let url = "https://x1.execute-api.eu-west-1.amazonaws.com/live";
+    let mut resources = terraform_resources(&json!({ "variables": { "URL": url, "PIN": "7" } }));
+    resources[0]["sensitive_values"] = json!({ "environment": [{ "variables": { "PIN": true } }] });
+    resources.push(archive());
+    let state = json!({ "values": { "root_module": { "resources": resources } } });
+    let printed = import("app/state.json", &state.to_string(), SCRIPT, &[]);
+    let expected = ["--base-port 8080", "--env URL=https://127.0.0.1:8080/live", SEND];
+    assert_eq!(printed.options, expected);
+    let expected = "Send: needs --env PIN=VALUE to run locally, because it is a secret";
+    assert_eq!(printed.warnings, [expected]);
+}
+
+#[test]
+fn a_plan_of_terraform_may_lack_all_variables() {
+    let change = json!({ "after_unknown": { "environment": [{ "variables": true }] } });
+    let plan = json!({
+        "planned_values": { "root_module": { "resources": terraform_resources(&json!({})) } },
+        "prior_state": { "values": { "root_module": { "resources": [archive()] } } },
+        "resource_changes": [{ "address": "aws_lambda_function.a", "change": change }],
+    });
+    let printed = import("app/plan.json", &plan.to_string(), SCRIPT, &[]);
+    assert_eq!(printed.options, [SEND]);
+    let expected = "Send: runs locally without its variables: only the state after `terraform \
+                    apply` has the value";
+    assert_eq!(printed.warnings, [expected]);
+}
+
+#[test]
+fn a_secret_of_pulumi_stays_hidden_even_if_the_export_shows_it() {
+    let secret = json!({ "4dabf18193072939515e22adb298388d": "1b47", "plaintext": "\"7\"" });
+    let export = json!({ "deployment": { "resources": [
+        { "urn": "a", "id": "x1", "type": "aws:apigatewayv2/api:Api",
+          "inputs": { "protocolType": "WEBSOCKET" } },
+        { "urn": "i", "type": "aws:apigatewayv2/integration:Integration",
+          "inputs": { "apiId": "x1", "integrationType": "AWS_PROXY", "integrationUri": "Send" } },
+        { "urn": "f", "type": "aws:lambda/function:Function", "outputs": { "name": "Send" },
+          "inputs": {
+            "handler": "lib/send.handler", "runtime": "nodejs22.x", "code": { "path": "./src" },
+            "environment": { "variables": { "__defaults": [], "A": "b", "PIN": secret } },
+        } },
+    ] } });
+    let printed = import("app/state.json", &export.to_string(), SCRIPT, &[]);
+    assert_eq!(printed.options, ["--env A=b", SEND]);
+    let expected = "Send: needs --env PIN=VALUE to run locally, because it is a secret";
+    assert_eq!(printed.warnings, [expected]);
+}

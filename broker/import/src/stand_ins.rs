@@ -1,0 +1,29 @@
+//! Values for references that only a deployed stack knows. They appear in the variables of functions that run locally, and
+//! never in a definition.
+
+use crate::functions::{Functions, NAMES, text_of};
+
+pub(super) fn of(stack: Functions<'_>, reference: &str) -> Option<String> {
+    let (id, attribute) = reference.split_once('.').unwrap_or((reference, ""));
+    let kind = stack.own.template["Resources"][id]["Type"].as_str().unwrap_or(reference);
+    let name = |property| stack.property(id, property).map_or(id.to_owned(), |own| text_of(&own));
+    let value = |reference| text_of(&stack.reference(reference));
+    Some(match (kind, attribute) {
+        // The defaults of `posthorn dev` and of emulators.
+        ("AWS::Region", "") => "us-east-1".to_owned(),
+        ("AWS::AccountId", "") => "123456789012".to_owned(),
+        ("AWS::StackName", "") => "local".to_owned(),
+        ("AWS::ApiGatewayV2::Api", "ApiEndpoint") => {
+            format!("wss://{}.execute-api.{}.amazonaws.com", value(id), value("AWS::Region"))
+        }
+        // Emulators accept a name. With a URL, an SDK could call that host instead of the emulator.
+        ("AWS::SQS::Queue", "" | "QueueName" | "QueueUrl") => name("QueueName"),
+        ("AWS::SNS::Topic", "" | "TopicArn") => {
+            let place = [value("AWS::Region"), value("AWS::AccountId")].join(":");
+            format!("arn:aws:sns:{place}:{}", name("TopicName"))
+        }
+        ("AWS::S3::Bucket", "") => id.to_lowercase(),
+        (_, "") if NAMES.iter().any(|(named, _)| *named == kind) => id.to_owned(),
+        _ => return None,
+    })
+}
