@@ -62,7 +62,7 @@ export function showApis(view) {
     const others = outages.length - NOTICES_MAX;
     draw(outages.map(({ deployedApi }) => deployedApi?.revision).join(), [
       clusterNotice(overview),
-      [outages.slice(0, NOTICES_MAX).map(outageNotice), others > 0 && h('p', { class: 'notice danger' }, `The table begins with these and ${plural(others, 'other stage')} in trouble.`)],
+      [outages.slice(0, NOTICES_MAX).map(outageNotice), others > 0 && h('p', { class: 'notice danger' }, `The table lists ${plural(others, 'more stage')} with an outage.`)],
       listOf(overview),
     ]);
   });

@@ -35,6 +35,7 @@ function healthOf(stage) {
   if (deployed?.isClosing) return { level: 'warn', text: 'being removed' };
   if (unserved(stage).length) return { level: 'bad', text: 'not served' };
   if (isFailing(served)) return { level: 'bad', text: 'failing' };
+  if (stage.lacksLeader) return { level: 'warn', text: 'no new clients' };
   if (!served) return { level: 'idle', text: deployedApi?.isHiddenByFile ? 'hidden by a file' : 'unknown' };
   const clients = (/** @type {string} */ outcome) => (served.handshakes?.[outcome] ?? 0) + (served.messages?.[outcome] ?? 0);
   if (clients('failed') || served.routes.some(failsOften)) return { level: 'warn', text: 'recent failures' };

@@ -12,6 +12,7 @@ import { listDeployments, stageOf } from './deployments.js';
  * @property {string} apiId
  * @property {string} name
  * @property {boolean} isFromFile
+ * @property {boolean} lacksLeader Whether the cluster is known to have no leader.
  * @property {Answer} [servedApi]
  * @property {Answer} [served] Absent if this node cannot serve the stage, or without the permission `inspect`.
  * @property {Answer} [deployedApi]
@@ -114,6 +115,7 @@ const join = ({ served, cluster, failures, missingNodeIds }, deployed) => {
       apiId,
       name,
       isFromFile: hasFile && stageOf(servedApi, name) !== undefined,
+      lacksLeader: cluster !== undefined && cluster.leaderNodeId === undefined,
       servedApi,
       served: stageOf(servedApi, name),
       deployedApi,
