@@ -1,5 +1,7 @@
 //! The console in a browser.
 
+mod apis;
+
 use std::time::Duration;
 
 use posthorn_auth::hash::Sha256;

@@ -60,7 +60,7 @@ try {
   await type("cluster", "posthorn dev");
   const cluster = run("cluster", posthorn, "dev");
   await cluster.line();
-  await open("");
+  await open("#cluster");
   await inside.getByText("3 of 3").waitFor();
   await inside.getByText("leader", { exact: true }).first().waitFor();
   await show(1.4);

@@ -5,7 +5,7 @@ import { readFile, writeFile } from "node:fs/promises";
 import { end, fitsOnPhone, follow, open, values, write } from "../browser.mjs";
 
 const [connectionId, configFile] = values;
-const page = await open("/");
+const page = await open("/#cluster");
 const row = (name) => page.getByRole("region", { name: "Other cells" }).getByRole("row", { name });
 
 await page.getByText("dev, cell 0").waitFor();
@@ -29,6 +29,8 @@ await follow(page, "Cluster");
 await row(/^Cell 2 \W*down Node 0: .*cell 1/).waitFor();
 await row(/^Cell 3 retired/).waitFor();
 await fitsOnPhone(page);
+await follow(page, "APIs");
+await page.getByRole("region", { name: "Health of the cluster" }).getByText("A link to cell 2 is down.").waitFor();
 await follow(page, "Failures");
 await page.getByText("Another cell could not be reached").waitFor();
 

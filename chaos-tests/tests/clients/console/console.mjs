@@ -6,6 +6,9 @@ import { end, fitsOnPhone, follow, open, picture, write } from "../browser.mjs";
 const logged = (page, text) => page.locator("ol.log pre", { hasText: text }).first();
 
 const operator = await open("");
+await operator.getByRole("row", { name: "dev / dev idle 0 0 – from a file" }).waitFor();
+assert.equal(await operator.locator(".notice:visible").count(), 0);
+await follow(operator, "Cluster");
 await operator.getByText("3 of 3").waitFor();
 await operator.getByText("leader", { exact: true }).first().waitFor();
 
@@ -15,7 +18,7 @@ await client.getByText("connected", { exact: true }).waitFor();
 await client.getByRole("button", { name: "Send" }).click();
 await operator.getByText(/0\.[1-9] received per second/).waitFor();
 // The chart of a new page has what happened before.
-const late = await open("");
+const late = await open("/#cluster");
 const heights = (await late.locator("polyline.received").getAttribute("points")).match(/,\S+/g);
 assert.equal(new Set(heights).size, 2, "one message, and none before");
 await late.close();
@@ -84,7 +87,7 @@ await logged(operator, "I have a question.").waitFor();
 await picture(operator, "console-groups", 620);
 await fitsOnPhone(operator);
 
-// Without a mouse: the first link is the third stop behind the brand and the first view.
+// Without a mouse.
 await operator.getByRole("link", { name: "Cluster", exact: true }).focus();
 await operator.keyboard.press("Enter");
 await operator.getByText("3 of 3").waitFor();

@@ -5,6 +5,13 @@ export const button = (parent, name) => parent.getByRole("button", { name, exact
 export const stage = (page, name) => page.getByRole("region", { name: `Stage ${name}` });
 export const differences = (page) => page.locator(".differences li > span").allTextContents();
 
+/** Opens a stage of the API that is shown. */
+export async function show(page, name) {
+  if (await stage(page, name).isHidden()) await page.getByRole("navigation", { name: "Stages" }).getByRole("link", { name }).click();
+  await stage(page, name).waitFor();
+  return stage(page, name);
+}
+
 export async function review(page) {
   await button(page, "Review and deploy").click();
   await page.getByRole("dialog").waitFor();

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { end, fitsOnPhone, open, picture } from "../browser.mjs";
 import { button, stage } from "./deploying.mjs";
 
-const page = await open("/#apis");
+const page = await open("/");
 const link = (name) => page.getByRole("link", { name, exact: true });
 
 /** Moves to an element with the Tab key, and types. */
@@ -31,12 +31,15 @@ assert.equal(await page.getByLabel("Route selection expression").inputValue(), "
 for (const key of ["$connect", "$disconnect", "$default"]) await type(button(page, `Add ${key}`));
 await type(page.getByLabel("Route key"), "sendmessage\n");
 await type(page.getByLabel("Lambda function"), "handler");
-await picture(page, "console-create-api", 1180);
+await picture(page, "console-create-api", 1360);
 await fitsOnPhone(page);
 await deploy(1);
 
 const url = await stage(page, "dev").getByText(/^ws:.*\/chat\/dev$/).textContent();
 const connections = await stage(page, "dev").getByText(/^http:.*\/chat\/dev\/@connections$/).textContent();
+assert.equal(`${await page.locator("dt:text('AWS SDK endpoint') + dd code").textContent()}/@connections`, connections);
+await page.getByText("No traffic in the last hour.").waitFor();
+await page.getByRole("row", { name: "sendmessage backend AWS_PROXY handler" }).waitFor();
 await fitsOnPhone(page);
 await type(link("Try it"));
 await type(button(page, "Connect"));
@@ -60,22 +63,25 @@ await type(link("Edit"));
 await type(page.getByLabel("Authorization"), "L");
 await type(page.getByLabel("Authorizer function"), "authorizer");
 await deploy(2);
+await stage(page, "dev").getByText("lambda: REQUEST authorizer").waitFor();
 await type(link("Try it"));
 await type(button(page, "Connect"));
 await page.getByText(/^The credentials of a client were rejected: .*token/).waitFor();
 await type(page.getByLabel("URL"), `${url}?token=valid\n`);
 await page.getByText("connected", { exact: true }).waitFor();
 
+await type(message, "for the route $default\n");
+await page.keyboard.press("Control+A");
 await type(message, '{"action":"sendmessage","message":{"toString":0}}\n');
 await received.getByText("Internal server error").waitFor();
 await type(link("Failures"));
+await page.getByText("The function returned status 500").waitFor();
 const width = await page.locator("summary code", { hasText: "TypeError" }).evaluate((own) => own.clientWidth);
 assert(width > 1000, "an exception has the width of the page");
 await fitsOnPhone(page);
 
 await type(link("APIs"));
-await page.getByRole("region", { name: "API chat" }).getByRole("link", { name: "Edit and deploy" }).waitFor();
-assert.equal(await page.getByText("definition of this API").count(), 0);
+await page.getByRole("row", { name: /^chat \/ dev recent failures .* 2 by / }).waitFor();
 await fitsOnPhone(page);
 
 await end((problem) => /WebSocket connection to .* failed/.test(problem));

@@ -6,7 +6,7 @@ exports.handler = async ({ requestContext: { routeKey, connectionId, domainName,
     const api = new AWS.ApiGatewayManagementApi({ endpoint: `${domainName}/${stage}` });
     await api.postToConnection({ ConnectionId: connectionId, Data: `You said: ${JSON.parse(body).message}` }).promise();
   }
-  return { statusCode: 200 };
+  return { statusCode: routeKey === "$default" ? 500 : 200 };
 };
 
 exports.authorizer = async ({ queryStringParameters: { token }, methodArn }) => ({

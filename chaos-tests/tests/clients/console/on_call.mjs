@@ -10,6 +10,14 @@ const choose = (label, value) => page.getByRole("combobox", { name: label }).sel
 const hasNoProblem = async () => assert(await page.locator("#problem").isHidden(), await page.locator("#problem").textContent());
 
 await write(page, "Token", "root");
+const notice = await page.getByRole("region", { name: "Health of the cluster" }).textContent();
+assert.match(notice, /Node 0: definitions rejected. Node 1: definitions differ. Node 2: unreachable/);
+const outage = page.getByRole("region", { name: "dev / dev is failing" });
+await outage.getByText("The backend responded with status 502 on $default").waitFor();
+await outage.getByText("The stage is defined in a file.").waitFor();
+assert.equal(await outage.getByRole("button").count(), 0);
+await fitsOnPhone(page);
+await follow(page, "Show the cluster");
 await node(0).getByText("definitions rejected").waitFor();
 await node(0).getByText(/^The node keeps its previous definitions: ./).waitFor();
 await node(1).getByText("definitions differ").waitFor();
@@ -17,24 +25,24 @@ await node(1).getByText("fabric does not expire").waitFor();
 await node(2).getByText("unreachable").first().waitFor();
 assert.deepEqual([...new Set(await node(2).locator("dd").allTextContents())], ["unknown"]);
 assert.equal(await node(2).getByRole("button").count(), 0);
-// The other API has had one failure, which is no trouble.
-await page.getByRole("row", { name: /^dev \/ dev \$default 6 100 % [\d.]+ ms$/ }).waitFor();
-await page.getByRole("row", { name: /^other \/ live order 1 100 %/ }).waitFor();
-// It has no route `$connect`.
-await page.getByRole("row", { name: /^other \/ live \$connect 2 50 %/ }).waitFor();
-assert.equal(await page.locator(".tile.bad", { hasText: "failing routes" }).locator("b").textContent(), "1");
-await picture(page, "console-trouble", 1080);
+await picture(page, "console-trouble", 840);
 await fitsOnPhone(page);
-await page.getByRole("row", { name: "$default" }).getByRole("link").click();
+
+await follow(page, "APIs");
+await page.getByRole("row", { name: "dev / dev" }).getByRole("link", { name: "dev / dev" }).click();
+await page.getByRole("row", { name: /^\$default backend .* 6 100 % [\d.]+ ms$/ }).getByRole("link", { name: "100 %" }).waitFor();
+assert.equal(await page.getByText("the definition of this API").count(), 0);
+await follow(page, "100 %");
 await page.locator("summary", { hasText: "status 502" }).getByText(/\d per minute/).waitFor();
 assert.equal(await page.locator("summary").count(), 1);
 
 await follow(page, "APIs");
-const other = page.getByRole("region", { name: "API other" });
-await other.getByText("Node 1 has another definition of this API.").waitFor();
-await other.getByText(/^ws:\/\/.*\/other\/live$/).waitFor();
-assert.equal(await page.getByText("another definition").count(), 1);
-await picture(page, "console-apis");
+const other = page.getByRole("row", { name: "other / live" });
+await other.getByRole("link", { name: "other / live" }).click();
+await page.getByText("Node 1: the definition of this API differs.").waitFor();
+await page.getByText(/^ws:\/\/.*\/other\/live$/).waitFor();
+// It has no route `$connect`.
+await page.getByRole("row", { name: /^\$connect .* 2 50 %/ }).waitFor();
 await fitsOnPhone(page);
 await follow(page, "order");
 assert.match(await page.getByLabel("URL").inputValue(), /\/live$/);
@@ -58,11 +66,8 @@ assert(page.url().endsWith("#top?kind=users&by=backlog&api=other"));
 // This caller may only inspect the API `dev`.
 await page.getByRole("button", { name: "Sign out" }).click();
 await write(page, "Token", "team");
-await follow(page, "Cluster");
-await page.getByRole("row", { name: "$default" }).waitFor();
-assert.equal(await page.getByRole("row", { name: "order" }).count(), 0);
 await follow(page, "APIs");
-await page.getByRole("region", { name: "API dev" }).waitFor();
+await outage.waitFor();
 assert.equal(await other.count(), 0);
 await follow(page, "Groups");
 await page.getByText("Listing members needs the permission `list`.").waitFor();

@@ -1,10 +1,10 @@
 // Signs in, and looks for the cause of a failed message.
 import assert from "node:assert/strict";
 
-import { end, fitsOnPhone, open, picture, values, write } from "../browser.mjs";
+import { end, fitsOnPhone, follow, open, picture, values, write } from "../browser.mjs";
 
 const { requestId, connectionId, absent, expired, visitor, operator } = JSON.parse(values[0]);
-const page = await open("/");
+const page = await open("/#cluster");
 const signIn = (token) => write(page, "Token", token);
 const signOut = () => page.getByRole("button", { name: "Sign out" }).click();
 
@@ -26,8 +26,9 @@ await page.getByText("3 of 3").waitFor();
 await page.reload();
 await page.getByText("3 of 3").waitFor();
 
-await page.getByRole("link", { name: "failing routes" }).click();
-await page.getByText("The backend responded with status 502").click();
+await follow(page, "APIs");
+await follow(page, "Show failures");
+await page.locator("summary", { hasText: "The backend responded with status 502" }).click();
 await page.getByText(requestId).waitFor();
 await picture(page, "console-failures", 400);
 await fitsOnPhone(page);

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 
 import { end, fitsOnPhone, follow, open, values, write } from "../browser.mjs";
-import { button, confirm, differences, download, editText, faultOf, review, stage } from "./deploying.mjs";
+import { button, confirm, differences, download, editText, faultOf, review, show, stage } from "./deploying.mjs";
 
 const MARKUP = "<u>text</u>";
 const [granted, forbidden] = values;
@@ -18,7 +18,7 @@ async function isRejected(label, rule) {
 
 /** Returns the keys of the differences. */
 async function promote(number, to = "prod") {
-  await button(stage(page, "dev"), "Promote").click();
+  await button(await show(page, "dev"), "Promote").click();
   await write(page, "Target stage", to);
   await page.getByText("Checked by 1 node.").waitFor();
   const keys = await differences(page);
@@ -27,7 +27,7 @@ async function promote(number, to = "prod") {
 }
 
 async function replyOf(name) {
-  const url = await stage(page, name).getByText(/^ws:/).textContent();
+  const url = await (await show(page, name)).getByText(/^ws:/).textContent();
   return page.evaluate((url) => new Promise((resolve) => {
     const socket = new WebSocket(url);
     socket.onopen = () => socket.send("hello");
@@ -36,7 +36,18 @@ async function replyOf(name) {
   }), url);
 }
 
-const edit = (name) => stage(page, name).getByRole("link", { name: "Edit" }).click();
+const edit = async (name) => (await show(page, name)).getByRole("link", { name: "Edit" }).click();
+
+// The grant exists, and has no deployment yet.
+await write(page, "Token", "reader");
+await page.getByText("Granted, but not deployed: chat.").waitFor();
+await follow(page, "Failures");
+await page.locator("summary", { hasText: /^deploymentThe API had a grant, but no deployment/ }).waitFor();
+await follow(page, "APIs");
+await follow(page, "Create API");
+await page.getByText("ask for the permission chat/*/deploy").waitFor();
+await follow(page, "APIs");
+await button(page, "Sign out").click();
 
 await write(page, "Token", "team");
 await page.getByRole("link", { name: "Create API" }).click();
@@ -77,6 +88,7 @@ await staysText();
 await page.getByLabel("Note").fill(MARKUP);
 await confirm(page, "Deploy", 1, "dev");
 await page.getByRole("row", { name: `team ${MARKUP}` }).waitFor();
+await page.getByRole("row", { name: `${MARKUP} backend HTTP_EVENT` }).waitFor();
 await staysText();
 await promote(1);
 
@@ -87,7 +99,7 @@ await confirm(page, "Deploy", 2, "prod");
 await edit("dev");
 await editText(page, (text) => text.replace(`${MARKUP} 1`, "second").replace('"prod": {', '"prod": { "stage_variables": { "a": "b" },'));
 // Looking at another choice loses nothing.
-for (const type of ["MOCK", "HTTP_EVENT"]) await page.getByLabel("Integration type").first().selectOption(type);
+for (const type of ["MOCK", "SQS", "HTTP", "HTTP_EVENT"]) await page.getByLabel("Integration type").first().selectOption(type);
 await review(page);
 assert.deepEqual(await differences(page), ["integrations.reply.mock_response.body"]);
 await confirm(page, "Deploy", 3, "dev");
@@ -123,24 +135,38 @@ assert.equal(await replyOf("dev"), "second");
 await promote(5, "test");
 assert.equal(await replyOf("test"), "second");
 await fitsOnPhone(page);
+
+// The deployment of `dev` has other settings for `prod` than `prod` has now. The fields show and keep those of `prod`.
+await edit("dev");
+await page.getByLabel("Stage name").fill("prod");
+assert.equal(await page.getByRole("group", { name: "Variable a" }).count(), 0);
+await page.getByLabel("Throttling rate").fill("5");
+await page.getByLabel("Throttling burst").fill("many");
+await isRejected("Throttling burst", /./);
+await page.getByLabel("Throttling burst").fill("10");
+await review(page);
+assert.deepEqual((await differences(page)).filter((key) => key.startsWith("stages") && !key.includes("default_route_settings")), []);
+await confirm(page, "Deploy", 6, "prod");
+const { connections_max: limit, default_route_settings: throttle } = JSON.parse(await download(page, "prod")).apis.chat.stages.prod;
+assert.deepEqual([limit, throttle], [77, { throttling_burst_limit: 10, throttling_rate_limit: 5 }]);
+
 await edit("dev");
 await write(page, "Route key", "unfinished");
 await follow(page, "APIs");
-await follow(page, "Edit and deploy");
+await follow(page, "chat / dev");
 await page.getByRole("link", { name: "Continue draft" }).waitFor();
 assert(await page.locator("#problem").isHidden());
 
 await button(page, "Sign out").click();
 assert.equal(await page.evaluate(() => sessionStorage.length), 0);
 await write(page, "Token", "reader");
-await stage(page, "prod").waitFor();
-assert.equal(await page.locator("#view button").count(), 0);
+await stage(page, "dev").getByText("Definition", { exact: true }).waitFor();
+assert.deepEqual([...new Set(await page.locator("#view button").allTextContents())], ["Copy"]);
 assert(!(await page.content()).includes("a-secret"));
 await page.goto(page.url().replace(/#.*/, "#edit?api=chat&stage=dev"));
-await page.getByText("Ask your operator for a grant").waitFor();
+await page.getByText("Your token lacks the permission deploy").waitFor();
 await fitsOnPhone(page);
-await follow(page, "APIs");
-await follow(page, "Definition");
+await page.goto(page.url().replace(/#.*/, "#definition?id=dev"));
 await page.getByText(/read-only here.*\.yaml/).waitFor();
 await page.getByText('"integration_type"').waitFor();
 await fitsOnPhone(page);

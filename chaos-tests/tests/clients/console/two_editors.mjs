@@ -17,7 +17,7 @@ await confirm(ann, "Deploy", 1, "dev");
 await button(bob, "Deploy").click();
 assert.match(await faultOf(bob, "API name"), /already exists/);
 await button(bob, "Discard draft").click();
-await bob.getByRole("link", { name: "Edit and deploy" }).click();
+await bob.getByRole("link", { name: "chat / dev" }).click();
 
 // Ann deploys while Bob reviews.
 for (const [name, page] of Object.entries({ ann, bob })) {
@@ -48,7 +48,7 @@ await bob.route("**/Deploy", (route) => route.fetch().then(() => route.abort()),
 await button(bob, "Deploy").click();
 await bob.getByRole("dialog").getByText("This node does not respond.").waitFor();
 await confirm(bob, "Deploy", 4, "dev");
-assert.equal(await stage(bob, "dev").locator("tbody tr").count(), 4);
+assert.equal(await button(stage(bob, "dev"), "Download").count(), 4);
 await ann.getByRole("cell", { name: "4 current" }).waitFor();
 assert(await ann.getByText("Deployment 3 is live").isHidden());
 assert.deepEqual(Object.keys(JSON.parse(await download(ann, "dev")).apis.chat.routes).sort(), ["ann", "bob"]);
