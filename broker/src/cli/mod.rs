@@ -112,7 +112,9 @@ enum Command {
     /// Run a cluster on this machine, with an API at /dev.
     ///
     /// On a loopback address, you can add APIs with the console or `posthorn deploy`. They may call backends and functions
-    /// on this machine, and read the files in `secrets` of the cluster's folder.
+    /// on this machine, and read the files in `secrets` of the cluster's folder. Stages with `api_key_required` accept
+    /// the printed API key. On a loopback address, stages with `AWS_IAM` accept the access key `posthorn-dev`, whose secret
+    /// is the same.
     Dev(DevArguments),
     /// Print a token (JWT) that lets a client connect to a hub.
     Token(token::TokenArguments),
@@ -250,11 +252,12 @@ struct DevArguments {
     /// local start-lambda`.
     #[arg(long, value_name = "URL")]
     lambda_endpoint: Option<hyper::Uri>,
-    /// Run each function of this Node.js or Python file as a Lambda function of that name. The file is
-    /// reloaded when it changes.
-    #[arg(long, value_name = "FILE", conflicts_with = "lambda_endpoint")]
-    handler: Option<PathBuf>,
-    /// Keep the nodes' data in this folder. By default, it is deleted when the cluster stops.
+    #[command(flatten)]
+    handler: dev::HandlerArguments,
+    #[command(flatten)]
+    aws: dev::AwsArguments,
+    /// Keep the nodes' data, the deployed APIs and the keys in this folder. By default, they are
+    /// deleted when the cluster stops.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// The address at which all nodes listen.
@@ -267,6 +270,7 @@ struct DevArguments {
     allow_origin: Vec<String>,
     /// Once the cluster is ready, print JSON: `nodes` (`node`, `url`, `api`, `admin`), `url` and
     /// `api` for any node, `folder`, and for SDKs of hubs `connection_string` and `client_url`.
+    /// Clients can use `api_key`, and sign with `access_key_id`, `secret_access_key` and `region`.
     /// With several cells, these fields describe cell 0, and `cells` has the same fields for each
     /// cell, with its number in `cell`.
     #[arg(long)]

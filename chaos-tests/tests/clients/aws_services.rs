@@ -5,13 +5,19 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use posthorn_chaos::backend::backend_api;
-use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::client::Client;
+use posthorn_chaos::cluster::{Cluster, own_ip};
+use posthorn_chaos::process::{binary, spawn_dev};
 use posthorn_chaos::server::{Reply, Server};
 use posthorn_chaos::{tools, within};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
-use tokio::process::{Child, ChildStdin, ChildStdout};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+
+const HANDLER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/aws_services.py");
 
 /// The process that runs moto.
 struct Aws {
@@ -62,12 +68,16 @@ async fn answer(answers: &mut Lines<BufReader<ChildStdout>>) -> Value {
     serde_json::from_str(&line.expect("the script is running")).unwrap()
 }
 
-async fn start(aws: &Aws) -> Cluster {
+fn apis(aws: &Aws) -> String {
     let mut apis = include_str!("aws_services.yaml").to_owned();
     for name in ["region", "jobs", "topic", "machine"] {
         apis = apis.replace(&format!("{{{name}}}"), aws.fact(name));
     }
-    let mut cluster = Cluster::of(1).apis(apis).prepare();
+    apis
+}
+
+async fn start(aws: &Aws) -> Cluster {
+    let mut cluster = Cluster::of(1).apis(apis(aws)).prepare();
     let environment = [
         ("AWS_ENDPOINT_URL", aws.fact("endpoint")),
         ("AWS_ACCESS_KEY_ID", aws.fact("key")),
@@ -125,6 +135,68 @@ async fn routes_call_aws_services_and_return_their_responses() {
     assert_eq!(frame["message"], "Internal server error");
     let log = cluster.await_log(0, "sqs: 400: ").await;
     assert!(log.contains("NonExistentQueue"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_accepts_a_signed_client_and_its_routes_and_functions_call_the_emulator() {
+    let mut aws = Aws::start().await;
+    let python = tools::python("moto").await;
+    let account = Server::start(|_| Reply::new(500, "", "")).await;
+    let folder = tempfile::tempdir().unwrap();
+    let mut file: Value = serde_saphyr::from_str(&apis(&aws)).unwrap();
+    let chat = &mut file["apis"]["chat"];
+    chat["routes"]["$connect"] =
+        json!({ "target": "integrations/function", "authorization_type": "AWS_IAM" });
+    chat["integrations"]["function"] =
+        json!({ "integration_type": "AWS_PROXY", "integration_uri": "connect" });
+    std::fs::write(folder.path().join("chat.yaml"), file.to_string()).unwrap();
+    let ip = own_ip().to_string();
+    let mut command = Command::new(binary());
+    command.args(["dev", "--nodes", "1", "--json", "--ip", &ip, "--api-file", "chat.yaml"]);
+    command.args(["--aws-endpoint", aws.fact("endpoint"), "--handler", HANDLER]);
+    command.current_dir(folder.path()).env_clear().env("PATH", python.programs()).envs([
+        ("AWS_REGION", aws.fact("region")),
+        ("AWS_PROFILE", "production"),
+        ("AWS_ACCESS_KEY_ID", "mine"),
+        ("AWS_SECRET_ACCESS_KEY", "secret"),
+        ("AWS_SESSION_TOKEN", "session"),
+        ("AWS_ENDPOINT_URL", &account.url()),
+        ("AWS_ENDPOINT_URL_SQS", &account.url()),
+    ]);
+    let (_dev, ready) = spawn_dev(command).await;
+    let ready: Value = serde_json::from_str(&ready).unwrap();
+
+    let url = format!("ws://{ip}:8080/chat/dev");
+    assert_eq!(Client::handshake(&url, &[]).await.err().unwrap().status, 403);
+    let mut sign = python.command("python");
+    sign.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/sign.py")).arg(&url);
+    sign.args(
+        ["access_key_id", "secret_access_key", "region"].map(|key| ready[key].as_str().unwrap()),
+    );
+    let signed: Value = serde_json::from_slice(&sign.output().await.unwrap().stdout).unwrap();
+    let mut client = Client::connect(signed["url"].as_str().unwrap()).await.unwrap();
+    let greeting = "posthorn-dev has connected, says test with the token None";
+    assert_eq!(aws.ask("messages", "jobs").await[0]["body"], greeting);
+
+    client.send(r#"{"action":"order","order":"tea"}"#).await;
+    assert_eq!(client.text().await, "queued");
+    assert_eq!(aws.ask("messages", "jobs").await[0]["body"], r#""tea""#);
+    assert!(!account.was_called().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_warns_if_functions_get_the_users_credentials_unasked() {
+    let python = tools::python("moto").await;
+    for (option, is_warned) in [(None, true), (Some("--real-aws"), false)] {
+        let mut command = Command::new(binary());
+        command.args(["dev", "--nodes", "1", "--ip", &own_ip().to_string(), "--handler", HANDLER]);
+        command.args(option).env_clear().env("PATH", python.programs()).env("AWS_PROFILE", "none");
+        let (dev, _) = spawn_dev(command).await;
+        kill(Pid::from_raw(dev.id().unwrap().cast_signed()), Signal::SIGINT).unwrap();
+        let output = within("the cluster to end", dev.wait_with_output()).await.unwrap();
+        let said = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(said.contains("can call AWS, because AWS_PROFILE is set"), is_warned, "{said}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

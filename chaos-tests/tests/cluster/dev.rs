@@ -1,11 +1,15 @@
 //! `posthorn dev`: a cluster in the foreground.
 
+mod aws;
+
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::own_ip;
 use posthorn_chaos::lambda::Lambda;
@@ -16,6 +20,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
+use tokio::sync::mpsc;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_ctrl_c_stops_the_nodes_and_the_second_kills_them() {
@@ -51,6 +56,37 @@ async fn the_first_ctrl_c_stops_the_nodes_and_the_second_kills_them() {
         (!is_running(nodes[1])).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_with_slow_calls_get_their_disconnect_after_ctrl_c() {
+    let (sender, mut begun) = mpsc::unbounded_channel();
+    let backend = Backend::start(move |event| {
+        if let Some(seconds) = event["body"].as_str() {
+            sender.send(()).unwrap();
+            let duration = Duration::from_secs(seconds.parse().unwrap());
+            tokio::task::block_in_place(|| std::thread::sleep(duration));
+        }
+        (200, String::new())
+    })
+    .await;
+    let ip = own_ip();
+    let mut command = Command::new(binary());
+    command.args(["dev", "--backend", &backend.url(), "--ip", &ip.to_string()]);
+    let (dev, _) = spawn_dev(command).await;
+    let mut clients = Vec::new();
+    // The last call outlasts the lease of a node that has no quorum.
+    for (port, seconds) in [(8080, "1"), (8090, "1"), (8100, "10")] {
+        let mut client = Client::connect(&format!("ws://{ip}:{port}/dev")).await.unwrap();
+        client.send(seconds).await;
+        within("the call", begun.recv()).await;
+        clients.push(tokio::spawn(async move { client.closed().await }));
+    }
+    signal(&dev, Signal::SIGINT);
+    within("the cluster to end", dev.wait_with_output()).await.unwrap();
+    let events = backend.drain().await;
+    let ends = events.iter().filter(|event| event["requestContext"]["eventType"] == "DISCONNECT");
+    assert_eq!(ends.count(), clients.len());
 }
 
 /// Error lines. Warnings are ignored, because nodes log delays on a busy machine.
@@ -186,6 +222,7 @@ async fn a_plain_client_is_suggested_only_where_it_can_connect() {
             assert_ne!(within("the banner", output.read_buf(&mut banner)).await.unwrap(), 0);
         }
         assert_eq!(text(&banner).contains("posthorn connect"), is_suggested, "{clients}");
+        assert!(text(&banner).contains("To keep them, start with --data-dir DIR"));
         signal(&dev, Signal::SIGINT);
         within("the end", dev.wait()).await.unwrap();
     }

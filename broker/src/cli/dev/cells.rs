@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Write as _};
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -116,6 +117,10 @@ impl PlannedCell {
 impl PlannedNode {
     pub(super) fn is_of_first_cell(&self) -> bool {
         matches!(self.cell, None | Some(0))
+    }
+
+    pub(super) fn config_in(&self, folder: &Path) -> PathBuf {
+        folder.join(format!("{}.yaml", self.file_name()))
     }
 
     /// For its configuration and its data. Cell 0 has the names of a cluster that is alone, so it continues that cluster.

@@ -1,9 +1,11 @@
-//! The grant of `posthorn dev`: everyone on this machine may deploy APIs that call only this machine.
+//! The grant of `posthorn dev`: everyone on this machine may deploy APIs that call only this machine,
+//! and the emulator or the AWS account that the user has asked for.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use hyper::Uri;
+use posthorn_api_gateway::mapping::aws_service::SERVICES;
 use serde_json::json;
 
 use crate::cli::DevArguments;
@@ -14,7 +16,8 @@ pub(super) const SECRETS: &str = "secrets";
 const APIS_MAX: u32 = 100;
 
 /// The section `deployed_apis`. It is empty if other machines can reach the nodes.
-pub(super) fn section(ip: IpAddr, lambda_endpoint: Option<&Uri>) -> String {
+pub(super) fn section(arguments: &DevArguments, lambda_endpoint: Option<&Uri>) -> String {
+    let ip = arguments.ip;
     if !is_private(ip) {
         return String::new();
     }
@@ -25,13 +28,17 @@ pub(super) fn section(ip: IpAddr, lambda_endpoint: Option<&Uri>) -> String {
     }
     let backends =
         hosts.iter().flat_map(|host| [format!("http://{host}:*"), format!("https://{host}:*")]);
-    // Other functions would run at AWS, with the developer's credentials.
-    let functions: &[&str] = if lambda_endpoint.is_some_and(is_local) { &["*"] } else { &[] };
+    // Other functions and services would be called at AWS, with the developer's credentials.
+    let has_services = arguments.aws.is_given();
+    let has_functions = has_services || lambda_endpoint.is_some_and(is_local);
+    let functions: &[&str] = if has_functions { &["*"] } else { &[] };
+    let services = if has_services { SERVICES } else { &[] };
     let grant = json!({
         "allow_anonymous": true,
         "apis_max": APIS_MAX,
         "backends": backends.collect::<Vec<_>>(),
         "functions": functions,
+        "aws_services": services.iter().map(|service| service.name).collect::<Vec<_>>(),
         "secrets_folder": SECRETS,
     });
     format!("deployed_apis: {}\n", json!({ "*": grant }))
@@ -43,24 +50,30 @@ pub(super) fn describe(arguments: &DevArguments, api: SocketAddr, folder: &Path)
         return "Deployments are off, because the nodes listen beyond loopback. Use --api-file."
             .to_owned();
     }
-    let functions = match (&arguments.handler, &arguments.lambda_endpoint) {
-        (Some(file), _) => format!(", and the functions of {} by name", file.display()),
-        (None, Some(endpoint)) if is_local(endpoint) => {
-            ", and the functions at --lambda-endpoint".to_owned()
-        }
-        (None, _) => ". For Lambda functions, start with --handler FILE".to_owned(),
+    let functions = if arguments.handler.is_given() {
+        ", and your functions by name"
+    } else if arguments.lambda_endpoint.as_ref().is_some_and(is_local) {
+        ", and the functions at --lambda-endpoint"
+    } else if arguments.aws.is_given() {
+        ", and Lambda functions"
+    } else {
+        ". For Lambda functions, start with --handler FILE"
+    };
+    let restart = match &arguments.data_dir {
+        Some(_) => "Deployed APIs are kept for the next start with this --data-dir.",
+        None => "A restart forgets deployed APIs. To keep them, start with --data-dir DIR.",
     };
     format!(
         "To add an API, choose APIs > Create API in the console, or run\n  \
          posthorn deploy --api {api} FILE --stage STAGE\n  \
          It may call backends on this machine{functions}.\n  \
-         Put its secret files into {}.",
+         Put its secret files into {}.\n  {restart}",
         folder.join(SECRETS).display()
     )
 }
 
 /// Environment variables replace the addresses in the nodes' files.
-fn is_private(ip: IpAddr) -> bool {
+pub(super) fn is_private(ip: IpAddr) -> bool {
     let variables = ["POSTHORN_API__LISTEN", "POSTHORN_ADMIN__LISTEN"].iter();
     let mut addresses = variables.filter_map(|name| std::env::var(name).ok()?.parse().ok());
     ip.is_loopback() && addresses.all(|address: SocketAddr| address.ip().is_loopback())

@@ -44,7 +44,7 @@ pub(super) async fn are_up(cells: &[PlannedCell]) -> bool {
     true
 }
 
-async fn metrics_at(admin: SocketAddr) -> Option<String> {
+pub(super) async fn metrics_at(admin: SocketAddr) -> Option<String> {
     let client: Client<_, Empty<Bytes>> = Client::builder(TokioExecutor::new()).build_http();
     let response = client.get(format!("http://{admin}/metrics").parse().ok()?).await.ok()?;
     let body = response.into_body().collect().await.ok()?;

@@ -1,0 +1,122 @@
+//! Where the nodes and the functions of `posthorn dev` call AWS services, and with which credentials.
+//!
+//! Invariants:
+//!
+//! * With an emulator, neither uses the user's credentials. The nodes' files say so, because a user
+//!   may restart a node by hand.
+//! * Without `--real-aws`, the nodes call no AWS account for a deployed API: see [`super::grant`].
+
+use std::env;
+
+use hyper::Uri;
+use posthorn_config::Config;
+use serde_json::json;
+
+use super::keys::{EMULATOR_KEY, secret_file};
+use crate::cli::{DevArguments, print};
+
+const CHOOSE: &str =
+    "Add --aws-endpoint URL for a local emulator, or --real-aws if you intend this";
+
+#[derive(clap::Args)]
+pub(in crate::cli) struct AwsArguments {
+    /// Call SQS, DynamoDB and other AWS services at this emulator, such as moto or LocalStack, with a
+    /// dummy access key. This applies to APIs and to the code of --handler and --function. Without
+    /// those options or --lambda-endpoint, the emulator also runs the Lambda functions.
+    #[arg(long = "aws-endpoint", value_name = "URL", value_parser = endpoint)]
+    pub(super) emulator: Option<Uri>,
+    /// Let deployed APIs and local functions call your AWS account, with your credentials.
+    #[arg(long, conflicts_with = "emulator")]
+    pub(super) real_aws: bool,
+}
+
+impl AwsArguments {
+    /// Whether the user has said where services are.
+    pub(super) fn is_given(&self) -> bool {
+        self.emulator.is_some() || self.real_aws
+    }
+
+    /// The variables that point the SDKs of local functions to the emulator, or to the user's account.
+    /// The handler removes the inherited credentials and endpoints that compete with them.
+    pub(super) fn variables(&self) -> Vec<(String, String)> {
+        let set = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        match &self.emulator {
+            Some(emulator) => vec![
+                set("AWS_ENDPOINT_URL", emulator.to_string().trim_end_matches('/')),
+                set("AWS_ACCESS_KEY_ID", EMULATOR_KEY),
+                set("AWS_SECRET_ACCESS_KEY", EMULATOR_KEY),
+                set("AWS_CONFIG_FILE", "/dev/null"),
+                set("AWS_SHARED_CREDENTIALS_FILE", "/dev/null"),
+            ],
+            // Otherwise, the dummy key would hide the user's default profile.
+            None if self.real_aws && credentials_variable().is_none() => {
+                let profile = env::var("AWS_DEFAULT_PROFILE");
+                vec![set("AWS_PROFILE", profile.as_deref().unwrap_or("default"))]
+            }
+            None => Vec::new(),
+        }
+    }
+
+    /// A line of the banner.
+    pub(super) fn describe(&self) -> String {
+        match &self.emulator {
+            Some(emulator) => format!("AWS services: the emulator at {emulator}"),
+            None if self.real_aws => "AWS services: your real account.".to_owned(),
+            None => "AWS services: for a local emulator, start with --aws-endpoint URL.".to_owned(),
+        }
+    }
+}
+
+/// The section `aws`.
+pub(super) fn section(arguments: &DevArguments, lambda_endpoint: Option<&Uri>) -> String {
+    let mut section = json!({});
+    if let Some(emulator) = &arguments.aws.emulator {
+        section["endpoint"] = emulator.to_string().into();
+    }
+    if let Some(endpoint) = lambda_endpoint {
+        section["lambda_endpoint"] = endpoint.to_string().into();
+        section["lambda_names_only"] = true.into();
+    }
+    if nodes_use_dummy_key(arguments) {
+        section["access_key_id"] = EMULATOR_KEY.into();
+        section["secret_access_key_file"] = secret_file(EMULATOR_KEY).into();
+    }
+    format!("aws: {section}\n")
+}
+
+/// Without a key, nodes would use the user's profile to sign calls of local functions, and a profile
+/// may need a call to AWS.
+pub(super) fn nodes_use_dummy_key(DevArguments { aws, api_file, .. }: &DevArguments) -> bool {
+    aws.emulator.is_some() || !(aws.real_aws || api_file.is_some() || is_set("AWS_ACCESS_KEY_ID"))
+}
+
+/// An `--api-file` and local functions get the user's credentials even without `--real-aws`,
+/// because programs rely on that.
+pub(super) fn warn_of_real_account(arguments: &DevArguments, config: &Config) {
+    if arguments.aws.is_given() {
+        return;
+    }
+    for api in config.apis.iter().filter(|api| config.aws.reaches_aws(api)) {
+        print::warning(&format!("the API `{}` calls AWS with your credentials. {CHOOSE}", api.id));
+    }
+    if arguments.handler.is_given()
+        && !is_set("AWS_ENDPOINT_URL")
+        && let Some(name) = credentials_variable()
+    {
+        print::warning(&format!("your functions can call AWS, because {name} is set. {CHOOSE}"));
+    }
+}
+
+/// The variable with which the user has chosen credentials.
+fn credentials_variable() -> Option<&'static str> {
+    ["AWS_PROFILE", "AWS_ACCESS_KEY_ID"].into_iter().find(|name| is_set(name))
+}
+
+fn is_set(variable: &str) -> bool {
+    env::var_os(variable).is_some_and(|value| !value.is_empty())
+}
+
+fn endpoint(text: &str) -> Result<Uri, &'static str> {
+    let is_http = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https"));
+    text.parse().ok().filter(is_http).ok_or("expected a URL, such as http://127.0.0.1:4566")
+}

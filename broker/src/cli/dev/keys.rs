@@ -1,0 +1,103 @@
+//! The credentials that clients of `posthorn dev` can use, and their files in the cluster's folder.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use posthorn_base::clock::epoch_ms;
+use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
+use serde_json::json;
+
+use super::{DevError, grant, write_file};
+use crate::cli::{DevArguments, banner, init};
+
+/// The ID and the secret of the access key for signed handshakes. Functions get it by default.
+pub(super) const DUMMY_KEY: &str = "posthorn-dev";
+/// The ID and the secret of the access key for emulators. DynamoDB Local rejects hyphens.
+pub(super) const EMULATOR_KEY: &str = "test";
+/// The file with the access key of connection strings.
+const HUB_KEY: &str = "hub.key";
+const API_KEY: &str = "api.key";
+/// How long the printed URL of a client is valid.
+const CLIENT_TOKEN_S: u64 = 24 * 60 * 60;
+
+pub(super) struct Keys {
+    pub(super) api_key: String,
+    hub_secret: String,
+    /// False if other machines can reach the nodes, because everyone knows the dummy keys.
+    pub(super) accepts_signatures: bool,
+}
+
+impl Keys {
+    pub(super) fn write(folder: &Path, arguments: &DevArguments) -> Result<Keys, DevError> {
+        for key in [DUMMY_KEY, EMULATOR_KEY] {
+            write_file(&folder.join(secret_file(key)), key)?;
+        }
+        Ok(Keys {
+            api_key: keep_secret(&folder.join(API_KEY))?,
+            hub_secret: keep_secret(&folder.join(HUB_KEY))?,
+            accepts_signatures: grant::is_private(arguments.ip),
+        })
+    }
+
+    /// The sections `principals`, `api_keys` and `usage_plans`.
+    pub(super) fn sections(&self) -> String {
+        let hub_keys = json!([{ "key_file": HUB_KEY }]);
+        let mut principals = json!({ "dev": { "permissions": ["*/*/*"], "hub_keys": hub_keys } });
+        if self.accepts_signatures {
+            let keys = [DUMMY_KEY, EMULATOR_KEY].map(
+                |key| json!({ "access_key_id": key, "secret_access_key_file": secret_file(key) }),
+            );
+            principals["dev-client"] =
+                json!({ "permissions": ["*/*/connect"], "access_keys": keys });
+        }
+        format!(
+            "principals: {principals}\n\
+             api_keys: {{ dev: {{ value_file: {API_KEY} }} }}\n\
+             usage_plans: {{ dev: {{ api_keys: [dev], all_stages: true }} }}\n"
+        )
+    }
+
+    /// The connection string, and the URL of a client that may use all groups of a hub.
+    pub(super) fn hub_access(&self, edge: SocketAddr, hub: &str) -> Option<[String; 2]> {
+        let secret = &self.hub_secret;
+        let key = AccessKey::new(secret).ok()?;
+        let path = banner::for_shell(&format!("{edge}/client/hubs/{hub}"));
+        let token = key.sign(&json!({
+            "aud": format!("http://{path}"),
+            "exp": epoch_ms() / 1000 + CLIENT_TOKEN_S,
+            "iat": epoch_ms() / 1000,
+            "role": ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"],
+        }));
+        Some([
+            format!("Endpoint=http://{edge};AccessKey={secret};Version=1.0;"),
+            format!("ws://{path}?access_token={token}"),
+        ])
+    }
+
+    /// A paragraph of the banner.
+    pub(super) fn describe(&self, region: &str) -> String {
+        let signatures = if self.accepts_signatures {
+            format!("sign for {region}, with {DUMMY_KEY} as access key and as secret")
+        } else {
+            "no access key is accepted, because the nodes listen beyond loopback".to_owned()
+        };
+        format!("API key: x-api-key: {}\n  AWS_IAM: {signatures}.", self.api_key)
+    }
+}
+
+/// The file with the secret of a dummy key, relative to the cluster's folder.
+pub(super) fn secret_file(key: &str) -> String {
+    format!("{key}.secret")
+}
+
+/// Keeps the secret of an earlier start, so that clients' settings stay valid.
+fn keep_secret(path: &Path) -> Result<String, DevError> {
+    let keep = || {
+        if !path.exists() {
+            std::fs::write(path, init::random()?)?;
+        }
+        std::fs::read_to_string(path)
+    };
+    let secret = keep().map_err(|error| DevError::File { path: path.to_owned(), error })?;
+    Ok(secret.trim().to_owned())
+}

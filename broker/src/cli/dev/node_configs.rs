@@ -1,0 +1,130 @@
+//! The configuration files that `posthorn dev` generates for its nodes.
+
+use std::fmt::Write as _;
+use std::net::IpAddr;
+use std::path::Path;
+
+use hyper::Uri;
+use serde_json::{Value, json};
+
+use super::cells::{PlannedCell, PlannedNode};
+use super::keys::Keys;
+use super::{CLUSTER, DevError, aws, grant, links, write_file};
+use crate::cli::DevArguments;
+
+/// Number of initial voters, if the cluster has enough nodes.
+const VOTERS: usize = 3;
+/// A part of the log's filter. These modules warn of the configuration, which all nodes share. So only node 0 does.
+const SHARED_WARNINGS: &str = ",posthorn::cli::serve=error,posthorn::reload=error,posthorn::auth::callers=error,\
+                               posthorn::api::edge_calls=error";
+/// A part of the log's filter. These modules say why a backend, an authorizer or a token has failed.
+const FAILURES: &str =
+    "posthorn::backends=info,posthorn::auth::clients=info,posthorn::stages::request_record=info";
+
+pub(super) struct NodeConfigs<'a> {
+    pub(super) folder: &'a Path,
+    pub(super) arguments: &'a DevArguments,
+    pub(super) keys: &'a Keys,
+    /// That of the local functions, or of `--lambda-endpoint`.
+    pub(super) lambda_endpoint: Option<&'a Uri>,
+}
+
+impl NodeConfigs<'_> {
+    /// Each node gets links to the other cells of `linked`.
+    pub(super) fn write(
+        &self,
+        cells: &[PlannedCell],
+        linked: &[PlannedCell],
+    ) -> Result<(), DevError> {
+        for cell in cells {
+            for node in &cell.nodes {
+                let text = self.text(cell, node) + &links::section(cell, linked);
+                write_file(&node.config_in(self.folder), &text)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn text(&self, cell: &PlannedCell, node: &PlannedNode) -> String {
+        let NodeConfigs { arguments, keys, lambda_endpoint, .. } = *self;
+        let PlannedNode { id, edge, api, admin, fabric, .. } = node;
+        let reloads = if arguments.api_file.is_some() { ",posthorn::reload=info" } else { "" };
+        let shared = if *id == 0 && node.is_of_first_cell() { reloads } else { SHARED_WARNINGS };
+        // The terminal is for the functions' output.
+        let audit = if arguments.handler.is_given() { ",audit=off" } else { "" };
+        let data_dir = node.file_name();
+        // Paths are relative to this file.
+        let mut text = format!(
+            "node: {{ id: {id}, data_dir: {data_dir} }}\n\
+             cluster:\n  name: {CLUSTER}\n  initial_voters:\n"
+        );
+        // The other nodes join through the initial voters.
+        let voters = if cell.nodes.len() < VOTERS { 1 } else { VOTERS };
+        for PlannedNode { id, fabric, .. } in &cell.nodes[..voters] {
+            let _ = writeln!(text, "    - {{ id: {id}, address: \"{fabric}\" }}");
+        }
+        let _ = write!(
+            text,
+            "fabric:\n  listen: \"{fabric}\"\n  advertise: \"{fabric}\"\n  \
+               ca_file: ca.pem\n  cert_file: node-{id}.pem\n  key_file: node-{id}.key\n\
+             edge:\n  listen: \"{edge}\"\n  insecure: true\n  connections_api: anyone\n  \
+               tls: {{ cert_file: edge.pem, key_file: edge.key }}\n\
+             api: {{ listen: \"{api}\", insecure: true, allow_anonymous: true }}\n\
+             admin: {{ listen: \"{admin}\", allow_anonymous: true, console: true }}\n\
+             drain: {{ grace_s: 0, window_s: 1, disconnect_timeout_s: 5 }}\n\
+             log: {{ filter: \"warn,openraft=off,{FAILURES}{shared}{audit}\" }}\n"
+        );
+        text.push_str(&keys.sections());
+        text.push_str(&grant::section(arguments, lambda_endpoint));
+        text.push_str(&aws::section(arguments, lambda_endpoint));
+        match &arguments.api_file {
+            None => text.push_str(&dev_api(arguments)),
+            Some(file) => {
+                let _ = writeln!(text, "api_files: {}", json!([file]));
+            }
+        }
+        text
+    }
+}
+
+/// The definition of the API at `/dev`.
+fn dev_api(arguments: &DevArguments) -> String {
+    let (routes, integration) = match &arguments.backend {
+        None => (
+            "      $default: { target: integrations/echo, route_response_selection_expression: $default }\n",
+            String::new(),
+        ),
+        Some(backend) => (
+            "      $connect: { target: integrations/backend }\n      \
+             $disconnect: { target: integrations/backend }\n      \
+             $default: { target: integrations/backend, route_response_selection_expression: $default }\n",
+            format!(
+                "      backend: {{ integration_type: HTTP_EVENT, integration_uri: \"{backend}\" }}\n"
+            ),
+        ),
+    };
+    format!(
+        "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    routes:\n{routes}      \
+         echo: {{ target: integrations/echo, route_response_selection_expression: $default }}\n      \
+         whoami: {{ target: integrations/whoami, route_response_selection_expression: $default }}\n    \
+         integrations:\n{integration}      \
+         echo: {{ integration_type: MOCK, mock_response: {{ echo: true }} }}\n      \
+         whoami:\n        integration_type: MOCK\n        mock_response: {{ body: '{{\"connectionId\":\"$context.connectionId\"}}' }}\n    \
+         stages:\n      dev: {{ clients: [plain, hub, sse], connection_copies: 2, \
+         history: [{{ groups: 'history-*' }}, {{ groups: 'latest-values-*', keep: latest }}], allowed_origins: {} }}\n",
+        allowed_origins(arguments)
+    )
+}
+
+/// Allows pages of this machine at every port, and the origins that the user named. Otherwise, any
+/// page in the developer's browser could call the backend.
+fn allowed_origins(DevArguments { ip, allow_origin, .. }: &DevArguments) -> Value {
+    let ip = match ip {
+        IpAddr::V4(ip) => ip.to_string(),
+        IpAddr::V6(ip) => format!("[{ip}]"),
+    };
+    let hosts = ["localhost", "*.localhost", "127.0.0.1", "[::1]", &ip];
+    let own =
+        hosts.iter().flat_map(|host| [format!("http://{host}:*"), format!("https://{host}:*")]);
+    own.chain(allow_origin.iter().cloned()).collect()
+}

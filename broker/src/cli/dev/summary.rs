@@ -1,0 +1,116 @@
+//! The output of `posthorn dev` when its cluster is ready: a banner, or JSON.
+
+use std::fmt::Write as _;
+use std::path::Path;
+
+use posthorn_config::Config;
+use serde_json::{Value, json};
+
+use super::cells::{PlannedCell, PlannedNode};
+use super::grant;
+use super::keys::{DUMMY_KEY, Keys};
+use crate::cli::DevArguments;
+use crate::cli::banner::{self, Entrance};
+
+pub(super) struct Summary<'a> {
+    pub(super) folder: &'a Path,
+    pub(super) cells: &'a [PlannedCell],
+    pub(super) arguments: &'a DevArguments,
+    pub(super) keys: &'a Keys,
+    /// That of the first node. It has at least one stage.
+    pub(super) config: &'a Config,
+}
+
+impl Summary<'_> {
+    /// The command's help documents the keys, and programs rely on them.
+    pub(super) fn as_json(&self) -> Value {
+        let stages = banner::paths(&self.config.apis);
+        let hub = banner::short_hub(&self.config.apis);
+        let access_key = if self.keys.accepts_signatures { DUMMY_KEY } else { "" };
+        let of_cell = |cell: &PlannedCell| {
+            let access = hub.as_ref().and_then(|hub| self.keys.hub_access(cell.any_edge, hub));
+            let [connection_string, client_url] = access.unwrap_or_default();
+            let mut fields = cell.as_json(&stages[0]);
+            fields["folder"] = json!(self.folder);
+            fields["connection_string"] = connection_string.into();
+            fields["client_url"] = client_url.into();
+            fields["api_key"] = self.keys.api_key.as_str().into();
+            fields["access_key_id"] = access_key.into();
+            fields["secret_access_key"] = access_key.into();
+            fields["region"] = json!(&*self.config.aws.region);
+            fields
+        };
+        let mut fields = of_cell(&self.cells[0]);
+        if self.cells.len() > 1 {
+            fields["cells"] = self.cells.iter().map(of_cell).collect();
+        }
+        fields
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let arguments = self.arguments;
+        let apis = &self.config.apis;
+        let mut text = match self.cells.len() {
+            1 => "posthorn: the cluster is ready\n".to_owned(),
+            cells => format!("posthorn: {cells} cells are ready and linked\n"),
+        };
+        let first = &self.cells[0].nodes[0];
+        let own_apis = format!(
+            "{}\n\n  {}\n  {}",
+            grant::describe(arguments, first.api, self.folder),
+            self.keys.describe(&self.config.aws.region),
+            arguments.aws.describe()
+        );
+        // The built-in API does not call the handler, so its addresses would mislead.
+        if arguments.handler.is_given() && arguments.api_file.is_none() && self.cells.len() == 1 {
+            let PlannedNode { edge, admin, .. } = first;
+            return format!(
+                "{text}\n  Console: http://{admin}/console/\n  Clients: ws://{edge}/API/STAGE\n\n  \
+                 {own_apis}\n\n  Ctrl-C shuts the cluster down.\n"
+            );
+        }
+        let entrances = Entrance::all(apis);
+        text.extend(self.cells.iter().map(|cell| cell.describe(entrances.first())));
+        let others: Vec<_> = entrances.iter().skip(1).map(|other| &*other.path).collect();
+        if !others.is_empty() {
+            let _ = writeln!(text, "\n  Further stages: {}", others.join(" "));
+        }
+        let PlannedCell { nodes, any_edge, .. } = &self.cells[0];
+        let edge = nodes[0].edge;
+        let api = self.cells.iter().flat_map(|cell| &cell.nodes).last().unwrap_or(first).api;
+        let answered = match (&arguments.api_file, &arguments.backend) {
+            (Some(file), _) => {
+                format!("Serving {}, which is reloaded when it changes.", file.display())
+            }
+            (None, Some(backend)) => format!(
+                "$connect, $disconnect and $default go to {backend};\n  \
+                 {{\"action\":\"whoami\"}} returns the connection's ID."
+            ),
+            (None, None) => "$default and the route echo return each message;\n  \
+                 {\"action\":\"whoami\"} returns the connection's ID."
+                .to_owned(),
+        };
+        let connect = match entrances.iter().find(|entrance| entrance.is_open) {
+            Some(open) => format!("posthorn connect {}", open.url(edge)),
+            None => "No stage accepts plain WebSockets without credentials.".to_owned(),
+        };
+        let folder = self.folder.display();
+        let hub =
+            banner::hub(apis).and_then(|hub| Some((self.keys.hub_access(*any_edge, &hub)?, hub)));
+        let hub = hub.map_or(String::new(), |([connection_string, client_url], hub)| {
+            format!(
+                "\n  Hub {hub}, for SDKs with groups and users:\n  {connection_string}\n  {client_url}\n"
+            )
+        });
+        let _ = write!(
+            text,
+            "\n  {answered}\n\n  \
+             {connect}\n  posthorn post --api {api} CONNECTION_ID MESSAGE\n{hub}\n  \
+             The same ports accept TLS (wss://, https://). Programs trust it with\n  \
+             export AWS_CA_BUNDLE={folder}/ca.pem NODE_EXTRA_CA_CERTS={folder}/ca.pem\n\n  \
+             {own_apis}\n\n  \
+             Files are in {folder}. Ctrl-C shuts the cluster down. A second Ctrl-C kills it.\n",
+        );
+        text
+    }
+}
