@@ -11,7 +11,9 @@ use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::clock::epoch_ms;
 use posthorn_proto::cluster::v1::{ClientCounts, StageCount};
 use posthorn_proto::v1::TrafficPoint;
-use posthorn_runtime::telemetry::{ClientTotals, RouteId, RouteTotals, route_totals};
+use posthorn_runtime::telemetry::{
+    ClientTotals, RouteId, RouteTotals, final_route_totals, route_totals,
+};
 
 use crate::operator::route_counts::count_of;
 
@@ -52,7 +54,7 @@ impl RecentTraffic {
             // The timer can be a little early.
             let end_ms = (epoch_ms() + INTERVAL_MS / 2) / INTERVAL_MS * INTERVAL_MS;
             let mut state = self.state.lock();
-            state.end_interval(route_totals(), end_ms.cast_signed());
+            state.end_interval(final_route_totals(), end_ms.cast_signed());
         }
     }
 

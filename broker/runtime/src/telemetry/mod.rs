@@ -44,7 +44,7 @@ pub use log::{LogError, LogGuard, check_log, reload_log, start_log};
 pub use log_limit::AUDIT;
 pub use metric_registry::{ByLabel, Exporter, GaugeGuard, Label, Registry, Series, Values};
 pub use metrics::*;
-pub use route_totals::{ClientTotals, RouteId, RouteTotals, route_totals};
+pub use route_totals::{ClientTotals, RouteId, RouteTotals, final_route_totals, route_totals};
 pub use series_owner::SeriesOwner;
 pub use span_export::{SpanExportError, SpanMetrics, SpanSender};
 pub use spans::{

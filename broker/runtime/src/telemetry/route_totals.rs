@@ -1,8 +1,8 @@
 //! Totals by route that the node itself can read, which it cannot do with Prometheus's series.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 
 use metrics::{Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn};
 use parking_lot::Mutex;
@@ -12,8 +12,8 @@ use crate::telemetry::striped_counter;
 /// An API, a stage, and a route key.
 pub type RouteId = [String; 3];
 
-/// The totals of a route live as long as any of its metrics, and so survive a reload.
-static ALL: Mutex<BTreeMap<RouteId, Weak<SharedTotals>>> = Mutex::new(BTreeMap::new());
+/// The totals of a route survive a reload. They outlive its metrics until [`final_route_totals`].
+static ALL: Mutex<BTreeMap<RouteId, Arc<SharedTotals>>> = Mutex::new(BTreeMap::new());
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct RouteTotals<N = u64> {
@@ -62,13 +62,19 @@ struct TotalledLatency {
 /// The totals of all routes that have had a request.
 pub fn route_totals() -> BTreeMap<RouteId, RouteTotals> {
     striped_counter::export_all();
-    let mut all = ALL.lock();
-    all.retain(|_, totals| totals.strong_count() > 0);
-    all.iter()
-        .filter_map(|(id, totals)| Some((id, totals.upgrade()?.read())))
+    ALL.lock()
+        .iter()
+        .map(|(id, totals)| (id, totals.read()))
         .filter(|(_, totals)| *totals != RouteTotals::default())
         .map(|(id, totals)| (id.clone(), totals))
         .collect()
+}
+
+/// Like [`route_totals`], and then forgets the routes that were removed. A node calls it regularly.
+pub fn final_route_totals() -> BTreeMap<RouteId, RouteTotals> {
+    let totals = route_totals();
+    ALL.lock().retain(|_, totals| Arc::strong_count(totals) > 1);
+    totals
 }
 
 impl RouteTotals {
@@ -106,11 +112,7 @@ impl<N> RouteTotals<N> {
 
 impl SharedTotals {
     pub(super) fn of(id: [&str; 3]) -> Arc<SharedTotals> {
-        let mut all = ALL.lock();
-        let known = all.entry(id.map(str::to_owned)).or_default();
-        let totals = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&totals);
-        totals
+        ALL.lock().entry(id.map(str::to_owned)).or_default().clone()
     }
 
     /// A counter that increments both the series and the field.
@@ -167,5 +169,18 @@ impl HistogramFn for TotalledLatency {
         self.series.record(seconds);
         self.totals.calls.fetch_add(1, Ordering::Relaxed);
         self.totals.calls_us.fetch_add((seconds * 1e6) as u64, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_requests_of_a_removed_route_are_read_once() {
+        let id = ["removed", "prod", "say"];
+        SharedTotals::of(id).counter(Counter::noop(), |totals| &totals.received).increment(3);
+        let received = || final_route_totals().get(&id.map(str::to_owned)).map(|own| own.received);
+        assert_eq!([received(), received()], [Some(3), None]);
     }
 }
