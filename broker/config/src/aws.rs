@@ -112,7 +112,7 @@ impl RawAws {
         environment: &[(String, String)],
     ) -> Result<AwsSettings, (&'static str, String)> {
         let variable = |name: &str| variable(environment, name);
-        let region = self.region.or_else(|| variable("AWS_REGION"));
+        let region = self.region.clone().or_else(|| variable("AWS_REGION"));
         let region = region.or_else(|| variable("AWS_DEFAULT_REGION"));
         let is_region_set = region.is_some();
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
@@ -124,7 +124,7 @@ impl RawAws {
                 format!("invalid region `{region}`: use a name such as eu-west-1"),
             ));
         }
-        let account_id = self.account_id.unwrap_or_else(|| "0".repeat(12));
+        let account_id = self.account_id.clone().unwrap_or_else(|| "0".repeat(12));
         if account_id.len() != 12 || !account_id.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(("aws.account_id", "must be twelve digits, in quotation marks".to_owned()));
         }
@@ -134,8 +134,8 @@ impl RawAws {
             Some(emulator) => Ok(Some(emulator.clone())),
             None => endpoint_of(sdk_id, environment),
         };
-        let lambda_endpoint = match (self.lambda_endpoint, endpoint_for("LAMBDA")?) {
-            (Some(written), _) => api::http_uri(&written).map(Some),
+        let lambda_endpoint = match (&self.lambda_endpoint, endpoint_for("LAMBDA")?) {
+            (Some(written), _) => api::http_uri(written).map(Some),
             (None, endpoint) => Ok(endpoint),
         };
         let lambda_endpoint =
@@ -146,6 +146,25 @@ impl RawAws {
                 endpoints.insert(service.name, endpoint);
             }
         }
+        let credentials = self.credentials(folder, environment)?;
+        Ok(AwsSettings {
+            region: region.into(),
+            is_region_set,
+            account_id: account_id.into(),
+            lambda_endpoint,
+            lambda_names_only: self.lambda_names_only,
+            endpoints,
+            credentials,
+            names_role: ROLE_VARIABLES.iter().any(|name| variable(name).is_some()),
+        })
+    }
+
+    fn credentials(
+        &self,
+        folder: &Path,
+        environment: &[(String, String)],
+    ) -> Result<Option<Credentials>, (&'static str, String)> {
+        let variable = |name: &str| variable(environment, name);
         let secret = match &self.secret_access_key_file {
             Some(file) => {
                 let file = folder.join(file);
@@ -156,7 +175,7 @@ impl RawAws {
             }
             None => variable("AWS_SECRET_ACCESS_KEY"),
         };
-        let access_key_id = self.access_key_id.or_else(|| variable("AWS_ACCESS_KEY_ID"));
+        let access_key_id = self.access_key_id.clone().or_else(|| variable("AWS_ACCESS_KEY_ID"));
         let credentials = match (access_key_id, secret) {
             (Some(access_key_id), Some(secret_access_key)) => Some(Credentials {
                 access_key_id,
@@ -175,16 +194,7 @@ impl RawAws {
                 ));
             }
         };
-        Ok(AwsSettings {
-            region: region.into(),
-            is_region_set,
-            account_id: account_id.into(),
-            lambda_endpoint,
-            lambda_names_only: self.lambda_names_only,
-            endpoints,
-            credentials,
-            names_role: ROLE_VARIABLES.iter().any(|name| variable(name).is_some()),
-        })
+        Ok(credentials)
     }
 }
 
