@@ -200,7 +200,7 @@ async fn init_writes_a_grant_and_its_token() {
     team.write("api.yaml", &chat("one").replace("integrations:", signed));
     let deploy = "deploy api.yaml --stage dev --token-file secrets";
     team.succeed(&format!("{deploy}/deployer.token")).await;
-    team.fail(&format!("{deploy}/operator.token"), 1, "PERMISSION_DENIED").await;
+    team.fail(&format!("{deploy}/backend.token"), 1, "PERMISSION_DENIED").await;
     let mut client = Client::connect(&format!("ws://{host}:8080/chat/dev")).await.unwrap();
     team.succeed("publish --api-id chat --stage dev hi --token-file secrets/backend.token").await;
     assert_eq!(client.text().await, "hi");
