@@ -1,5 +1,8 @@
 //! `posthorn dev --handler` runs Lambda functions in Node.js and Python, and `posthorn dev` lets APIs call them.
 
+mod functions;
+mod runtimes;
+
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -10,7 +13,7 @@ use nix::unistd::Pid;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::own_ip;
 use posthorn_chaos::failures::assert_no_panic;
-use posthorn_chaos::management::Management;
+use posthorn_chaos::management::{Management, Reply};
 use posthorn_chaos::process::{binary, spawn_dev};
 use posthorn_chaos::{eventually, tools, within};
 use serde_json::{Value, json};
@@ -84,7 +87,7 @@ async fn a_function_that_never_calls_back_returns_null() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_run_concurrently_and_ctrl_c_ends_the_handler_after_the_last() {
+async fn calls_overlap_in_separate_processes_which_ctrl_c_ends_after_the_last() {
     for file in MOODS {
         let mut dev = Dev::with_handler(file, &[]).await;
         let mut waiting = dev.client().await;
@@ -93,10 +96,11 @@ async fn calls_run_concurrently_and_ctrl_c_ends_the_handler_after_the_last() {
         waiting.send("wait").await;
         dev.await_output("got wait").await;
         assert_eq!(ask(&mut other, "release").await, "first");
-        assert_eq!(waiting.text().await, "first");
+        assert_eq!(waiting.text().await, "wait", "the other call did not change its variable");
+        assert_eq!(ask(&mut other, "pid").await, pid);
         dev.end(Signal::SIGINT).await;
         assert_eq!(dev.read("stderr").matches("got $disconnect").count(), 2);
-        assert_eq!(dev.read("stderr").matches("loaded functions").count(), 1);
+        assert_eq!(dev.read("stderr").matches("loaded functions").count(), 2);
         await_end(&pid).await;
     }
 }
@@ -106,9 +110,13 @@ async fn the_handler_ends_if_dev_is_killed_or_the_function_hangs() {
     for file in MOODS {
         for (message, signal) in [("wait", Signal::SIGKILL), ("spin", Signal::SIGTERM)] {
             let mut dev = Dev::with_handler(file, &[]).await;
-            let mut client = dev.client().await;
-            let pid = ask(&mut client, "pid").await;
-            client.send(message).await;
+            let pid = dev.body_of("handler", "pid").await;
+            // A node would wait for the result of its own call before it shuts down.
+            let (server, secret) = dev.endpoint();
+            let path = format!("/{secret}/2015-03-31/functions/handler/invocations");
+            let event = json!({ "body": message }).to_string();
+            let unawaited = [("x-amz-invocation-type", "Event")];
+            assert_eq!(server.call("POST", &path, &unawaited, event.as_bytes()).await.status, 202);
             dev.await_output(&format!("got {message}")).await;
             dev.end(signal).await;
             await_end(&pid).await;
@@ -135,10 +143,7 @@ async fn the_handler_keeps_the_users_key_and_gets_no_metadata_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_needs_the_endpoints_secret_path() {
     let dev = Dev::with_handler(MOODS[0], &[]).await;
-    let config: Value = serde_saphyr::from_str(&dev.read("data/node-0.yaml")).unwrap();
-    let endpoint = config["aws"]["lambda_endpoint"].as_str().unwrap();
-    let (address, secret) = endpoint.trim_start_matches("http://").split_once('/').unwrap();
-    let server = Management::new(address.parse::<SocketAddr>().unwrap());
+    let (server, secret) = dev.endpoint();
     for (prefix, status) in [("", 403), ("/guess", 403), (&*format!("/{secret}"), 200)] {
         let path = format!("{prefix}/2015-03-31/functions/handler/invocations");
         assert_eq!(server.post(&path, br#"{"body":"hello"}"#).await.status, status);
@@ -253,6 +258,27 @@ impl Dev {
         }
     }
 
+    /// Returns the server of the Invoke API, and its secret path.
+    fn endpoint(&self) -> (Management, String) {
+        let config: Value = serde_saphyr::from_str(&self.read("data/node-0.yaml")).unwrap();
+        let endpoint = config["aws"]["lambda_endpoint"].as_str().unwrap();
+        let (address, secret) = endpoint.trim_start_matches("http://").split_once('/').unwrap();
+        (Management::new(address.parse::<SocketAddr>().unwrap()), secret.to_owned())
+    }
+
+    /// Calls a function as a node does.
+    async fn invoke(&self, name: &str, event: &str) -> Reply {
+        let (server, secret) = self.endpoint();
+        let path = format!("/{secret}/2015-03-31/functions/{name}/invocations");
+        server.post(&path, event.as_bytes()).await
+    }
+
+    async fn body_of(&self, name: &str, message: &str) -> String {
+        let reply = self.invoke(name, &json!({ "body": message }).to_string()).await;
+        let result: Value = serde_json::from_str(&reply.body).unwrap();
+        result["body"].as_str().unwrap_or_else(|| panic!("{name}: {result}")).to_owned()
+    }
+
     async fn client(&self) -> Client {
         Client::connect(&format!("ws://{}:8080/chat/dev", self.ip)).await.unwrap()
     }
@@ -290,6 +316,17 @@ impl Drop for Dev {
         }
         assert_no_panic("posthorn dev", &output);
     }
+}
+
+/// Each file is a path and its text.
+fn folder_with(files: &[(&str, &str)]) -> TempDir {
+    let folder = TempDir::new().unwrap();
+    for (path, text) in files {
+        let path = folder.path().join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+    folder
 }
 
 fn function() -> Value {

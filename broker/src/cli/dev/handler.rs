@@ -1,14 +1,18 @@
-//! `posthorn dev --handler`: serves Lambda's Invoke API for the functions of one file.
+//! `posthorn dev --handler` and `--function`: serves Lambda's Invoke API for local code.
 //!
 //! The endpoint is on loopback and has a random path, so that web pages cannot call it.
 
+mod arguments;
+mod code;
+mod pool;
 mod process;
 mod program;
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
-use std::net::Ipv4Addr;
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -19,11 +23,14 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
 use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 
-use self::process::{Outcome, Process};
-pub(super) use self::program::Program;
+pub(in crate::cli) use self::arguments::HandlerArguments;
+use self::code::Code;
+use self::pool::{Call, Pool};
+use self::process::Outcome;
+use self::program::Program;
 use crate::cli::init;
 
 /// Lambda's own limit.
@@ -33,25 +40,88 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Handler {
     listener: TcpListener,
     secret: String,
-    program: Program,
-    /// A replaced process ends with its last call.
-    process: Mutex<Arc<Process>>,
+    /// The functions of `--function`, by name.
+    functions: BTreeMap<String, Pool>,
+    /// The file of `--handler`, which gets the calls of all other names.
+    file: Option<Pool>,
+}
+
+/// The cluster that the functions belong to.
+pub(super) struct Surroundings<'a> {
+    /// The cluster's folder, which must already have `ca.pem`.
+    pub folder: &'a Path,
+    /// The address of the nodes.
+    pub ip: IpAddr,
+    /// These override inherited variables and defaults, but not `--env`.
+    pub variables: Vec<(String, String)>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HandlerError {
+    #[error("--env and --function-env have no function: add --function or --handler")]
+    NoFunction,
+    #[error("--function names `{0}` twice: remove one of them")]
+    Duplicate(String),
+    #[error("--function-env names `{0}`, but no --function does: correct the name, or use --env")]
+    UnknownName(String),
+    #[error("{}: {error}", path.display())]
+    File { path: PathBuf, error: io::Error },
+    #[error("{}: --handler must be a .js, .cjs, .mjs or .py file", .0.display())]
+    Language(PathBuf),
+    #[error("--function {name}: {} has no {tried}: check FOLDER and HANDLER", folder.display())]
+    NoCode { name: String, folder: PathBuf, tried: String },
+    #[error("both {} and {} match the handler: rename one of them", .0.display(), .1.display())]
+    Ambiguous(PathBuf, PathBuf),
+    #[error("{} is TypeScript: compile it, and name the JavaScript output instead", .0.display())]
+    TypeScript(PathBuf),
+    #[error("AWS_LAMBDA_FUNCTION_TIMEOUT is `{0}`: it must be a number of seconds from 1 to 900")]
+    Timeout(String),
+    #[error("cannot run functions: {0}")]
+    Start(#[from] io::Error),
 }
 
 impl Handler {
     /// Also returns the nodes' `lambda_endpoint`.
-    pub(super) async fn start(program: Program) -> io::Result<(Handler, Uri)> {
+    pub(super) async fn start(
+        arguments: &HandlerArguments,
+        surroundings: Surroundings<'_>,
+    ) -> Result<(Handler, Uri), HandlerError> {
+        if arguments.handler.is_none() && arguments.function.is_empty() {
+            return Err(HandlerError::NoFunction);
+        }
+        let prepare = |code| Program::prepare(code, arguments, &surroundings);
+        let file = arguments.handler.as_deref().map(|file| prepare(Code::of_file(file)?));
+        let file = file.transpose()?;
+        let mut programs = BTreeMap::new();
+        for function in &arguments.function {
+            let program = prepare(Code::of_function(function)?)?;
+            if programs.insert(function.name.clone(), program).is_some() {
+                return Err(HandlerError::Duplicate(function.name.clone()));
+            }
+        }
+        let mut names = arguments.function_env.iter().map(|(name, _)| name);
+        if let Some(name) = names.find(|name| !programs.contains_key(*name)) {
+            return Err(HandlerError::UnknownName(name.clone()));
+        }
+        // Programs share files, so none starts before all are prepared.
+        let file = file.map(Pool::start).transpose()?;
+        let mut functions = BTreeMap::new();
+        for (name, program) in programs {
+            functions.insert(name, Pool::start(program)?);
+        }
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let secret = init::random()?;
         let endpoint = format!("http://{}/{secret}", listener.local_addr()?);
         let endpoint = endpoint.parse().map_err(io::Error::other)?;
-        let process = Mutex::new(Arc::new(Process::start(&program)?));
-        Ok((Handler { listener, secret, program, process }, endpoint))
+        Ok((Handler { listener, secret, functions, file }, endpoint))
     }
 
     /// Never returns. Dropping the future kills the processes.
     pub(super) async fn serve(self) {
-        let service = service_fn(|request| self.answer(request));
+        // As at Lambda, a call continues after its caller has left.
+        let (calls, mut queue) = mpsc::channel(1);
+        let mut running = FuturesUnordered::new();
+        let service = service_fn(|request| self.answer(request, &calls));
         let http = http1::Builder::new();
         let mut connections = FuturesUnordered::new();
         loop {
@@ -60,49 +130,74 @@ impl Handler {
                     Ok((socket, _)) => connections.push(http.serve_connection(TokioIo::new(socket), service)),
                     Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
                 },
+                Some(call) = queue.recv() => running.push(Call::run(call)),
+                Some(()) = running.next() => (),
                 // The node reports a broken connection.
                 Some(_) = connections.next() => (),
             }
         }
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> hyper::http::Result<Response<String>> {
+    async fn answer<'a>(
+        &'a self,
+        request: Request<Incoming>,
+        calls: &mpsc::Sender<Call<'a>>,
+    ) -> Result<Response<String>, Box<dyn Error + Send + Sync>> {
         let (head, body) = request.into_parts();
-        let response = Response::builder();
         let path = head.uri.path().strip_prefix(&format!("/{}/2015-03-31/functions/", self.secret));
         let Some(function) = path.and_then(|path| path.strip_suffix("/invocations")) else {
-            return response.status(StatusCode::FORBIDDEN).body(String::new());
+            return Ok(response(StatusCode::FORBIDDEN, String::new()));
         };
-        let is_awaited = head.headers.get("x-amz-invocation-type").is_none_or(|it| it != "Event");
-        match self.invoke(function, body, is_awaited).await {
-            Ok(None) => response.status(StatusCode::ACCEPTED).body(String::new()),
-            Ok(Some(Outcome::Returned(body))) => response.body(body),
-            Ok(Some(Outcome::Failed(body))) => {
-                response.header("x-amz-function-error", "Unhandled").body(body)
-            }
-            Ok(Some(Outcome::Unknown(text))) => response.status(StatusCode::NOT_FOUND).body(text),
-            Err(error) => response.status(StatusCode::BAD_REQUEST).body(error.to_string()),
+        let event = match Limited::new(body, EVENT_BYTES_MAX).collect().await {
+            Ok(event) => String::from_utf8_lossy(&event.to_bytes()).into_owned(),
+            Err(error) => return Ok(response(StatusCode::BAD_REQUEST, error.to_string())),
+        };
+        let function = function.replace("%3A", ":");
+        let name = arguments::bare_name(&function);
+        let Some(pool) = self.functions.get(name).or(self.file.as_ref()) else {
+            let names = self.functions.keys().cloned().collect::<Vec<_>>().join(", ");
+            return Ok(reply(name, Outcome::Unknown(format!("--function names: {names}"))));
+        };
+        let Some((call, outcome)) = pool.accept(name, event) else {
+            return Ok(reply(name, Outcome::Throttled));
+        };
+        calls.reserve().await?.send(call);
+        if head.headers.get("x-amz-invocation-type").is_some_and(|kind| kind == "Event") {
+            return Ok(response(StatusCode::ACCEPTED, String::new()));
+        }
+        Ok(reply(name, outcome.await?))
+    }
+}
+
+fn reply(name: &str, outcome: Outcome) -> Response<String> {
+    match outcome {
+        Outcome::Returned(body) => Response::new(body),
+        Outcome::Failed(body) | Outcome::Crashed(body) | Outcome::Outdated(body) => {
+            let mut response = Response::new(body);
+            let unhandled = hyper::header::HeaderValue::from_static("Unhandled");
+            response.headers_mut().insert("x-amz-function-error", unhandled);
+            response
+        }
+        // The remedy comes first, because nodes log only the beginning.
+        Outcome::Unknown(known) => {
+            let remedy = format!("start `posthorn dev` with --function {name}=FOLDER:HANDLER");
+            response(StatusCode::NOT_FOUND, format!("no such function: {remedy}. {known}"))
+        }
+        Outcome::Throttled => {
+            let text = "all processes of the function are busy: send fewer messages at once";
+            response(StatusCode::TOO_MANY_REQUESTS, text.to_owned())
         }
     }
+}
 
-    async fn invoke(
-        &self,
-        function: &str,
-        body: Incoming,
-        is_awaited: bool,
-    ) -> Result<Option<Outcome>, Box<dyn Error + Send + Sync>> {
-        let event = Limited::new(body, EVENT_BYTES_MAX).collect().await?.to_bytes();
-        let process = self.current_process()?;
-        let outcome = process.call(function, String::from_utf8(event.into())?).await;
-        Ok(if is_awaited { Some(process.wait_for(outcome).await) } else { None })
-    }
+fn response(status: StatusCode, body: String) -> Response<String> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response
+}
 
-    /// Starts a new process after a crash, or if the code has changed.
-    fn current_process(&self) -> io::Result<Arc<Process>> {
-        let mut process = self.process.lock();
-        if !process.is_running(&self.program) {
-            *process = Arc::new(Process::start(&self.program)?);
-        }
-        Ok(process.clone())
+impl HandlerError {
+    fn at(path: &Path) -> impl FnOnce(io::Error) -> HandlerError {
+        move |error| HandlerError::File { path: path.to_owned(), error }
     }
 }

@@ -1,14 +1,18 @@
-let release;
-const released = new Promise((resolve) => (release = resolve));
+const { existsSync, writeFileSync } = require("node:fs");
+const { setTimeout: sleep } = require("node:timers/promises");
+
 // Like a connection to a database, this keeps the event loop alive.
 setInterval(() => {}, 60_000);
+let body;
 
-exports.handler = async ({ body, requestContext }) => {
-  console.log("got", body ?? requestContext.routeKey);
+exports.handler = async (event) => {
+  body = event.body;
+  console.log("got", body ?? event.requestContext.routeKey);
   if (body === "throw") throw new Error("out of cheese");
   if (body === "exit") process.exit(7);
   while (body === "spin");
-  if (body === "wait") await released;
-  if (body === "release") release();
-  return { body: body === "pid" ? String(process.pid) : (process.env[body] ?? "first") };
+  if (body === "release") writeFileSync("released", "");
+  while (event.body === "wait" && !existsSync("released")) await sleep(10);
+  const answers = { pid: String(process.pid), wait: body, folder: process.cwd() };
+  return { body: answers[event.body] ?? process.env[body] ?? "first" };
 };

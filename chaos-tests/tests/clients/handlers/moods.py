@@ -1,10 +1,11 @@
 import os
-import threading
+import time
 
-released = threading.Event()
+body = None
 
 
 def handler(event, _context):
+    global body
     body = event.get("body") or event["requestContext"]["routeKey"]
     print("got", body)
     if body == "throw":
@@ -13,8 +14,9 @@ def handler(event, _context):
         os._exit(7)
     while body == "spin":
         pass
-    if body == "wait":
-        released.wait()
     if body == "release":
-        released.set()
-    return {"body": str(os.getpid()) if body == "pid" else os.environ.get(body, "first")}
+        os.mkdir("released")
+    while event.get("body") == "wait" and not os.path.exists("released"):
+        time.sleep(0.01)
+    answers = {"pid": str(os.getpid()), "wait": body, "folder": os.getcwd()}
+    return {"body": answers.get(event.get("body")) or os.environ.get(body, "first")}

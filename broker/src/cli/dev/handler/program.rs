@@ -1,133 +1,142 @@
-//! The handler's code, and the command and environment that run it.
+//! The command and the environment that run a handler's code.
+//!
+//! The environment has layers: inherited variables, defaults, the cluster's variables, `--env` and
+//! `--function-env`. A later layer overrides an earlier one.
 
-use std::collections::VecDeque;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::net::IpAddr;
-use std::path::{Path, PathBuf};
-use std::{env, fs, io};
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{env, fs};
 
 use tokio::process::Command;
 
-/// Limits the search for changed code, which precedes each call.
-const ENTRIES_MAX: usize = 2000;
-const SKIPPED_FOLDERS: [&str; 3] = ["node_modules", "site-packages", "target"];
+use super::arguments::Variable;
+use super::code::Code;
+use super::{HandlerArguments, HandlerError, Surroundings};
+
 /// The authorities of Debian, Red Hat and macOS. `AWS_CA_BUNDLE` replaces those of boto3.
 const SYSTEM_BUNDLES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
-
-static LANGUAGES: [Language; 2] = [
-    Language {
-        extensions: &["mjs", "cjs", "js"],
-        interpreter: "node",
-        runner: include_str!("runner.mjs"),
-        bundle_variable: "NODE_EXTRA_CA_CERTS",
-    },
-    Language {
-        extensions: &["py"],
-        interpreter: "python3",
-        runner: include_str!("runner.py"),
-        bundle_variable: "AWS_CA_BUNDLE",
-    },
+/// API Gateway's default, and Lambda's maximum.
+const TIMEOUT_DEFAULT_S: &str = "29";
+const TIMEOUT_MAX_S: u64 = 900;
+/// A layer that sets one of the first two replaces them all. SDKs disagree on which would win.
+const CREDENTIALS: [&str; 6] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_PROFILE",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_SECURITY_TOKEN",
+    "AWS_DEFAULT_PROFILE",
+];
+const REGIONS: [&str; 2] = ["AWS_REGION", "AWS_DEFAULT_REGION"];
+const DEFAULTS: [(&str, &str); 8] = [
+    ("AWS_LAMBDA_FUNCTION_VERSION", "$LATEST"),
+    ("AWS_LAMBDA_FUNCTION_MEMORY_SIZE", "128"),
+    ("AWS_LAMBDA_INITIALIZATION_TYPE", "on-demand"),
+    ("AWS_EC2_METADATA_DISABLED", "true"),
+    ("AWS_SDK_JS_NODE_VERSION_SUPPORT_WARNING_DISABLED", "true"),
+    // Python's cache misses a second change within one second.
+    ("PYTHONDONTWRITEBYTECODE", "1"),
+    ("PYTHONUNBUFFERED", "1"),
+    ("TZ", "UTC"),
 ];
 
-pub(in crate::cli::dev) struct Program {
-    file: PathBuf,
-    language: &'static Language,
+pub(super) struct Program {
+    pub code: Code,
+    pub timeout: Duration,
     runner: PathBuf,
-    /// The certificate authorities that it trusts.
-    bundle: PathBuf,
-    nodes_ip: IpAddr,
+    environment: Environment,
 }
 
-struct Language {
-    /// The first is the runner's.
-    extensions: &'static [&'static str],
-    interpreter: &'static str,
-    runner: &'static str,
-    bundle_variable: &'static str,
-}
+struct Environment(BTreeMap<OsString, OsString>);
 
 impl Program {
-    /// Writes the runner into the cluster's `folder`, which must already have `ca.pem`.
-    pub(in crate::cli::dev) fn prepare(
-        file: &Path,
-        folder: &Path,
-        nodes_ip: IpAddr,
-    ) -> io::Result<Program> {
-        let file = file.canonicalize()?;
-        let language = LANGUAGES.iter().find(|language| language.owns(&file) && file.is_file());
-        let rule = "--handler must be a .js, .cjs, .mjs or .py file";
-        let language = language.ok_or_else(|| io::Error::other(rule))?;
-        let folder = folder.canonicalize()?;
+    /// Writes the runner and the trusted certificates into the cluster's folder.
+    pub(super) fn prepare(
+        code: Code,
+        arguments: &HandlerArguments,
+        surroundings: &Surroundings<'_>,
+    ) -> Result<Program, HandlerError> {
+        let language = code.language;
+        let folder = surroundings.folder.canonicalize()?;
         let runner = folder.join("posthorn-runner").with_extension(language.extensions[0]);
         fs::write(&runner, language.runner)?;
-        let own = variable(language.bundle_variable);
-        let mut others = own.as_deref().into_iter().chain(SYSTEM_BUNDLES);
-        let others = others.find_map(|path| fs::read(path).ok()).unwrap_or_default();
-        let bundle = folder.join("handler-ca.pem");
-        fs::write(&bundle, [fs::read(folder.join("ca.pem"))?, others].concat())?;
-        Ok(Program { file, language, runner, bundle, nodes_ip })
-    }
 
-    pub(super) fn name(&self) -> String {
-        self.file.file_name().unwrap_or_default().display().to_string()
+        let mut environment = Environment::with_defaults(&code, surroundings);
+        let own = environment.get(language.bundle_variable);
+        let others = own.into_iter().chain(SYSTEM_BUNDLES).find_map(|path| fs::read(path).ok());
+        let others = others.unwrap_or_default();
+        let bundle = folder.join(format!("handler-ca-{}.pem", language.interpreter));
+        fs::write(&bundle, [fs::read(folder.join("ca.pem"))?, others].concat())?;
+        environment.set(language.bundle_variable, bundle);
+        environment.apply(&surroundings.variables);
+        environment.apply(&arguments.env);
+        environment.apply(&arguments.variables_of(&code.name));
+
+        let text = environment.get("AWS_LAMBDA_FUNCTION_TIMEOUT").unwrap_or(TIMEOUT_DEFAULT_S);
+        let seconds = text.parse().ok().filter(|seconds| (1..=TIMEOUT_MAX_S).contains(seconds));
+        let seconds = seconds.ok_or_else(|| HandlerError::Timeout(text.to_owned()))?;
+        Ok(Program { code, timeout: Duration::from_secs(seconds), runner, environment })
     }
 
     pub(super) fn command(&self) -> Command {
-        let mut command = Command::new(self.language.interpreter);
-        command.arg(&self.runner).arg(&self.file);
-        command.env(self.language.bundle_variable, &self.bundle);
-        // Python's cache misses a second change within one second.
-        command.env("PYTHONDONTWRITEBYTECODE", "1").env("PYTHONUNBUFFERED", "1");
-        let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
-        let region = region.as_deref().unwrap_or("us-east-1");
-        command.env("AWS_REGION", region).env("AWS_DEFAULT_REGION", region);
-        // Nodes accept any key. This one also keeps the SDKs from using the default profile unasked.
-        if variable("AWS_ACCESS_KEY_ID").is_none() && variable("AWS_PROFILE").is_none() {
-            command.env("AWS_ACCESS_KEY_ID", "posthorn-dev");
-            command.env("AWS_SECRET_ACCESS_KEY", "posthorn-dev");
-        }
-        command.env("AWS_SDK_JS_NODE_VERSION_SUPPORT_WARNING_DISABLED", "true");
-        command.env("AWS_EC2_METADATA_DISABLED", "true");
-        command.env_remove("AWS_CONTAINER_CREDENTIALS_FULL_URI");
-        command.env_remove("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
-        let direct = variable("no_proxy").or_else(|| variable("NO_PROXY")).unwrap_or_default();
-        if direct != "*" {
-            command.env("no_proxy", format!("localhost,127.0.0.1,{},{direct}", self.nodes_ip));
-        }
+        let mut command = Command::new(self.code.language.interpreter);
+        command.arg(&self.runner).arg(&self.code.file).args(&self.code.handler);
+        command.env_clear().envs(&self.environment.0);
         command
     }
+}
 
-    /// Changes with the file, and with the code in and below its folder.
-    pub(super) fn version(&self) -> u64 {
-        let mut hasher = DefaultHasher::new();
-        fs::read(&self.file).ok().hash(&mut hasher);
-        let mut folders = VecDeque::from_iter(self.file.parent().map(Path::to_owned));
-        let mut budget = ENTRIES_MAX;
-        while let Some(folder) = folders.pop_front() {
-            for entry in fs::read_dir(folder).into_iter().flatten().flatten().take(budget) {
-                budget -= 1;
-                let name = entry.file_name().display().to_string();
-                if name.starts_with('.') || SKIPPED_FOLDERS.contains(&&*name) {
-                    continue;
-                }
-                if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                    folders.push_back(entry.path());
-                } else if self.language.owns(&entry.path()) {
-                    entry.metadata().and_then(|file| file.modified()).ok().hash(&mut hasher);
-                }
+impl Environment {
+    fn with_defaults(code: &Code, surroundings: &Surroundings<'_>) -> Environment {
+        let mut own = Environment(env::vars_os().collect());
+        own.remove(|key| key.starts_with("AWS_CONTAINER_CREDENTIALS_"));
+        let region = REGIONS.iter().find_map(|key| own.get(key)).unwrap_or("us-east-1").to_owned();
+        own.apply(&[("AWS_REGION".to_owned(), region)]);
+        own.0.extend(DEFAULTS.map(|(key, value)| (key.into(), value.into())));
+        own.set("AWS_LAMBDA_FUNCTION_NAME", &code.name);
+        own.set("LAMBDA_TASK_ROOT", &code.root);
+        let packages = own.get("NODE_PATH").unwrap_or_default();
+        own.set("NODE_PATH", format!("{packages}:{}", code.root.display()).trim_start_matches(':'));
+        // Nodes accept any key. This one also keeps the SDKs from using the default profile unasked.
+        if CREDENTIALS[..2].iter().all(|key| own.get(key).is_none()) {
+            own.set("AWS_ACCESS_KEY_ID", "posthorn-dev");
+            own.set("AWS_SECRET_ACCESS_KEY", "posthorn-dev");
+        }
+        let direct = own.get("no_proxy").or_else(|| own.get("NO_PROXY")).unwrap_or_default();
+        if direct != "*" {
+            own.set("no_proxy", format!("localhost,127.0.0.1,{},{direct}", surroundings.ip));
+        }
+        own
+    }
+
+    /// Also removes the earlier variables that an SDK would prefer to those of the layer.
+    fn apply(&mut self, layer: &[Variable]) {
+        // An empty key only hides the dummy key, so that the user's profile applies.
+        for (key, value) in layer.iter().filter(|(_, value)| !value.is_empty()) {
+            if CREDENTIALS[..2].contains(&&**key) {
+                self.remove(|key| CREDENTIALS.contains(&key));
+            } else if key == "AWS_ENDPOINT_URL" {
+                self.remove(|key| key.starts_with("AWS_ENDPOINT_URL_"));
+                self.remove(|key| key == "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS");
+            } else if REGIONS.contains(&&**key) {
+                self.0.extend(REGIONS.map(|key| (key.into(), value.into())));
             }
         }
-        hasher.finish()
+        self.0.extend(layer.iter().map(|(key, value)| (key.into(), value.into())));
     }
-}
 
-impl Language {
-    fn owns(&self, file: &Path) -> bool {
-        file.extension().is_some_and(|own| self.extensions.iter().any(|known| own == *known))
+    fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(OsStr::new(key))?.to_str().filter(|value| !value.is_empty())
     }
-}
 
-fn variable(name: &str) -> Option<String> {
-    env::var(name).ok().filter(|value| !value.is_empty())
+    fn set(&mut self, key: &str, value: impl Into<OsString>) {
+        self.0.insert(key.into(), value.into());
+    }
+
+    fn remove(&mut self, matches: impl Fn(&str) -> bool) {
+        self.0.retain(|key, _| !key.to_str().is_some_and(&matches));
+    }
 }

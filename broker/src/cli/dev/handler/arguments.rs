@@ -1,0 +1,87 @@
+//! The options of `posthorn dev` that name functions and their variables.
+
+use std::path::PathBuf;
+
+#[derive(clap::Args)]
+pub(in crate::cli) struct HandlerArguments {
+    /// Run each function of this Node.js or Python file as a Lambda function of that name. The file is
+    /// reloaded when it changes.
+    #[arg(long, value_name = "FILE", conflicts_with = "lambda_endpoint")]
+    pub(super) handler: Option<PathBuf>,
+    /// Run the Lambda function NAME, as in chat-send=send:app.handler. FOLDER is the root of its
+    /// Node.js or Python code, and HANDLER is its handler setting at Lambda. Can be repeated.
+    #[arg(long, value_name = "NAME=FOLDER:HANDLER", value_parser = function)]
+    #[arg(conflicts_with = "lambda_endpoint")]
+    pub(super) function: Vec<Function>,
+    /// Set this environment variable for all functions. Can be repeated.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = variable)]
+    #[arg(conflicts_with = "lambda_endpoint")]
+    pub(super) env: Vec<Variable>,
+    /// Set this environment variable for one --function. It overrides --env. Can be repeated.
+    #[arg(long, value_name = "NAME:KEY=VALUE", value_parser = function_variable)]
+    #[arg(conflicts_with = "lambda_endpoint")]
+    pub(super) function_env: Vec<(String, Variable)>,
+}
+
+#[derive(Clone)]
+pub(super) struct Function {
+    pub name: String,
+    pub folder: PathBuf,
+    pub handler: String,
+}
+
+/// A key and its value.
+pub(super) type Variable = (String, String);
+
+impl HandlerArguments {
+    /// Variables count too, so that `Handler::start` can reject them if there is no function.
+    pub(in crate::cli::dev) fn is_given(&self) -> bool {
+        let has_variables = !self.env.is_empty() || !self.function_env.is_empty();
+        self.handler.is_some() || !self.function.is_empty() || has_variables
+    }
+
+    pub(super) fn variables_of(&self, function: &str) -> Vec<Variable> {
+        let own = self.function_env.iter().filter(|(name, _)| name == function);
+        own.map(|(_, variable)| variable.clone()).collect()
+    }
+}
+
+/// Removes the qualifier, and the other parts of an ARN.
+pub(super) fn bare_name(function: &str) -> &str {
+    let name = function.split_once(":function:").map_or(function, |(_, name)| name);
+    name.split(':').next().unwrap_or(name)
+}
+
+fn function(text: &str) -> Result<Function, &'static str> {
+    let rule = "expected NAME=FOLDER:HANDLER, such as chat-send=.:src/app.handler";
+    let (function, code) = text.split_once('=').ok_or(rule)?;
+    let (folder, handler) = code.rsplit_once(':').ok_or(rule)?;
+    let handler = handler.trim_start_matches("./");
+    if folder.is_empty() || !handler.trim_matches('.').contains('.') {
+        return Err(rule);
+    }
+    Ok(Function { name: name(function)?, folder: folder.into(), handler: handler.to_owned() })
+}
+
+fn variable(text: &str) -> Result<Variable, &'static str> {
+    let parts = text.split_once('=').filter(|(key, _)| is_word(key));
+    let (key, value) = parts.ok_or("expected KEY=VALUE, such as TABLE_NAME=connections")?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+fn function_variable(text: &str) -> Result<(String, Variable), &'static str> {
+    let rule = "expected NAME:KEY=VALUE, such as chat-send:TABLE_NAME=connections";
+    let (target, value) = text.split_once('=').ok_or(rule)?;
+    let (function, key) = target.rsplit_once(':').filter(|(_, key)| is_word(key)).ok_or(rule)?;
+    Ok((name(function)?, (key.to_owned(), value.to_owned())))
+}
+
+fn name(function: &str) -> Result<String, &'static str> {
+    let name = Some(bare_name(function)).filter(|name| is_word(name));
+    name.map(str::to_owned).ok_or("NAME must consist of letters, digits, hyphens and underscores")
+}
+
+fn is_word(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    !text.is_empty() && text.bytes().all(is_allowed)
+}

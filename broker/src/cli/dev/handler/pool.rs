@@ -1,0 +1,93 @@
+//! The processes of one program. As at Lambda, each runs one call at a time.
+//!
+//! Calls prefer the first process. So calls that do not overlap share their modules' variables,
+//! also after a burst has started further processes.
+
+use std::time::Duration;
+
+use futures_util::future::select_all;
+use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit, oneshot};
+use tokio::time::timeout;
+
+use super::HandlerError;
+use super::process::{Outcome, Process};
+use super::program::Program;
+
+const PROCESSES_MAX: usize = 8;
+/// Further calls are throttled.
+const WAITING_MAX: usize = 256;
+/// A call that finds no free process within this time is throttled.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(29);
+/// How long a call waits for the first process. Starting another takes about as long.
+const FIRST_PROCESS_WAIT: Duration = Duration::from_millis(250);
+
+pub(super) struct Pool {
+    program: Program,
+    slots: [Mutex<Option<Process>>; PROCESSES_MAX],
+    permits: Semaphore,
+}
+
+pub(super) struct Call<'a> {
+    pool: &'a Pool,
+    function: String,
+    event: String,
+    reply: oneshot::Sender<Outcome>,
+    _permit: SemaphorePermit<'a>,
+}
+
+impl Pool {
+    /// Starts the first process, so that errors in the code are printed before the first call.
+    pub(super) fn start(program: Program) -> Result<Pool, HandlerError> {
+        let mut slots: [Mutex<Option<Process>>; PROCESSES_MAX] = Default::default();
+        *slots[0].get_mut() = Some(Process::start(&program)?);
+        Ok(Pool { program, slots, permits: Semaphore::new(PROCESSES_MAX + WAITING_MAX) })
+    }
+
+    /// Returns `None` if too many calls are waiting.
+    pub(super) fn accept(
+        &self,
+        function: &str,
+        event: String,
+    ) -> Option<(Call<'_>, oneshot::Receiver<Outcome>)> {
+        let permit = self.permits.try_acquire().ok()?;
+        let (reply, outcome) = oneshot::channel();
+        let function = function.to_owned();
+        Some((Call { pool: self, function, event, reply, _permit: permit }, outcome))
+    }
+
+    async fn free_slot(&self) -> MutexGuard<'_, Option<Process>> {
+        if let Ok(first) = timeout(FIRST_PROCESS_WAIT, self.slots[0].lock()).await {
+            return first;
+        }
+        select_all(self.slots.iter().map(|slot| Box::pin(slot.lock()))).await.0
+    }
+}
+
+impl Call<'_> {
+    pub(super) async fn run(self) {
+        let outcome = match timeout(WAIT_TIMEOUT, self.pool.free_slot()).await {
+            Ok(mut slot) => match self.run_in(&mut slot).await {
+                Outcome::Outdated(_) => self.run_in(&mut slot).await,
+                outcome => outcome,
+            },
+            Err(_) => Outcome::Throttled,
+        };
+        // The node may have timed out.
+        let _ = self.reply.send(outcome);
+    }
+
+    /// Starts a new process after a crash or a timeout, or if the code has changed.
+    async fn run_in(&self, slot: &mut Option<Process>) -> Outcome {
+        let program = &self.pool.program;
+        slot.take_if(|process| !process.is_current(program));
+        let mut process = match slot.take().map_or_else(|| Process::start(program), Ok) {
+            Ok(process) => process,
+            Err(error) => return Outcome::crash("Runtime.InvalidEntrypoint", &error.to_string()),
+        };
+        let outcome = process.invoke(&self.function, &self.event, program.timeout).await;
+        if !matches!(outcome, Outcome::Crashed(_) | Outcome::Outdated(_)) {
+            *slot = Some(process);
+        }
+        outcome
+    }
+}

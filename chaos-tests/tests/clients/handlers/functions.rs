@@ -1,0 +1,179 @@
+//! `posthorn dev --function` maps names to handlers, and gives each its variables and processes.
+
+use std::fs;
+use std::path::Path;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use posthorn_chaos::cluster::own_ip;
+use posthorn_chaos::process::binary;
+use posthorn_chaos::within;
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use super::{Dev, FILES, MOODS, ask, await_end, folder_with, function};
+
+const BOTH: [&str; 2] =
+    ["--function=handler=node:src/moods.handler", "--function=other=python:src.moods.handler"];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_function_has_its_own_name_folder_and_variables() {
+    let variables = ["--env=TABLE=shared=1", "--env=EMPTY=", "--function-env=other:TABLE=own"];
+    let dev = start(&variables, &[("TABLE", "inherited")]).await;
+    for (name, folder, table) in [("handler", "node", "shared=1"), ("other", "python", "own")] {
+        let folder = dev.path(folder).canonicalize().unwrap().display().to_string();
+        assert_eq!(dev.body_of(name, "folder").await, folder);
+        assert_eq!(dev.body_of(name, "LAMBDA_TASK_ROOT").await, folder);
+        assert_eq!(dev.body_of(name, "AWS_LAMBDA_FUNCTION_NAME").await, name);
+        assert_eq!(dev.body_of(name, "TABLE").await, table);
+        assert_eq!(dev.body_of(name, "EMPTY").await, "");
+    }
+    assert_eq!(dev.body_of("other%3Alive", "TABLE").await, "own");
+    dev.deploy(&function()).await.unwrap();
+    assert_eq!(ask(&mut dev.client().await, "_HANDLER").await, "src/moods.handler");
+
+    let reply = dev.invoke("chat-dev-other", "{}").await;
+    assert_eq!(reply.status, 404);
+    assert!(reply.body.contains("--function chat-dev-other=FOLDER:HANDLER"), "{}", reply.body);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_or_an_endpoint_replaces_all_inherited_ones() {
+    let inherited = [
+        ("AWS_PROFILE", "production"),
+        ("AWS_SESSION_TOKEN", "production"),
+        ("AWS_ENDPOINT_URL_DYNAMODB", "http://production.invalid"),
+        ("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true"),
+    ];
+    let variables = [
+        "--env=AWS_SECRET_ACCESS_KEY=secret",
+        "--env=AWS_ACCESS_KEY_ID=key",
+        "--env=AWS_ENDPOINT_URL=unused",
+        "--env=AWS_REGION=eu-west-1",
+        "--function-env=other:AWS_PROFILE=test",
+    ];
+    let dev = start(&variables, &inherited).await;
+    for (key, _) in inherited {
+        assert_eq!(dev.body_of("handler", key).await, "first", "{key} is not set");
+    }
+    assert_eq!(dev.body_of("handler", "AWS_SECRET_ACCESS_KEY").await, "secret");
+    assert_eq!(dev.body_of("handler", "AWS_DEFAULT_REGION").await, "eu-west-1");
+    assert_eq!(dev.body_of("other", "AWS_PROFILE").await, "test");
+    assert_eq!(dev.body_of("other", "AWS_ACCESS_KEY_ID").await, "first");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_key_keeps_the_inherited_profile() {
+    let dev = start(&["--env=AWS_ACCESS_KEY_ID="], &[("AWS_PROFILE", "test")]).await;
+    assert_eq!(dev.body_of("handler", "AWS_PROFILE").await, "test");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_is_killed_at_the_timeout() {
+    let dev = start(&["--env=AWS_LAMBDA_FUNCTION_TIMEOUT=2"], &[]).await;
+    for name in ["handler", "other"] {
+        let pid = dev.body_of(name, "pid").await;
+        let reply = dev.invoke(name, r#"{"body":"spin"}"#).await;
+        assert!(reply.body.contains("Task timed out after 2.00 seconds"), "{}", reply.body);
+        await_end(&pid).await;
+        assert_eq!(dev.body_of(name, "hello").await, "first");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_beyond_the_processes_wait_and_further_calls_are_throttled() {
+    const ACCEPTED: usize = 8 + 256;
+    let dev = start(&[], &[]).await;
+    let calls = (0..=ACCEPTED).map(|_| dev.invoke("other", r#"{"body":"wait"}"#));
+    let mut calls: FuturesUnordered<_> = calls.collect();
+    assert_eq!(calls.next().await.unwrap().status, 429);
+    assert_eq!(dev.body_of("handler", "hello").await, "first", "other functions still run");
+    fs::write(dev.path("python/released"), "").unwrap();
+    let bodies: Vec<_> = calls.map(|reply| reply.body).collect().await;
+    assert_eq!(bodies, vec![r#"{"body": "wait"}"#; ACCEPTED]);
+    assert!(dev.read("stderr").matches("other | loaded").count() <= 8);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn functions_of_one_file_share_variables_until_a_required_file_changes() {
+    let code = "const { word } = require('./words.json');\n\
+                let count = 0;\n\
+                exports.one = exports.two = async (_, { functionName }) => {\n\
+                  require('node:fs').writeFileSync('data.json', '{}');\n\
+                  return { body: `${word} ${functionName} ${++count}` };\n\
+                };";
+    let folder = folder_with(&[("app.js", code), ("words.json", r#"{"word":"old"}"#)]);
+    let dev = Dev::start(folder, &["--handler=app.js"], &[]).await;
+    assert_eq!(dev.body_of("one", "").await, "old one 1");
+    assert_eq!(dev.body_of("two", "").await, "old two 2");
+    fs::write(dev.path("words.json"), r#"{"word":"new"}"#).unwrap();
+    assert_eq!(dev.body_of("one", "").await, "new one 1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_sdk_is_named_and_found_once_it_is_installed() {
+    let common =
+        "require('aws-sdk/clients/dynamodb'); exports.a = async () => ({ body: 'found' });";
+    let folder = folder_with(&[
+        ("common.js", common),
+        ("module.mjs", "import '@aws-sdk/client-sqs'; import '@aws-sdk/lib-dynamodb';"),
+        // This fails even if the machine has boto3.
+        ("boto.py", "import sys; sys.modules['boto3'] = None; import boto3"),
+    ]);
+    let arguments = ["--function=a=.:common.a", "--function=b=.:module.b", "--function=c=.:boto.c"];
+    let dev = Dev::start(folder, &arguments, &[]).await;
+    for (name, remedy) in [
+        ("a", "npm install --save-dev aws-sdk`"),
+        ("b", "npm install --save-dev @aws-sdk/client-sqs @aws-sdk/lib-dynamodb`"),
+        ("c", "-m pip install boto3`"),
+    ] {
+        dev.await_output(remedy).await;
+        let reply = dev.invoke(name, "{}").await;
+        assert!(reply.body.contains(remedy), "{}", reply.body);
+    }
+    fs::create_dir_all(dev.path("node_modules/aws-sdk/clients")).unwrap();
+    fs::write(dev.path("node_modules/aws-sdk/clients/dynamodb.js"), "").unwrap();
+    assert_eq!(dev.body_of("a", "").await, "found");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mistakes_in_the_options_stop_the_start() {
+    let folder = folder_with(&[("app.js", ""), ("typed.ts", ""), ("two.js", ""), ("two.py", "")]);
+    for (arguments, error) in [
+        ("--function a=app.handler", "expected NAME=FOLDER:HANDLER"),
+        ("--function a=.:app", "expected NAME=FOLDER:HANDLER"),
+        ("--function =.:app.handler", "NAME must consist of"),
+        ("--function a=absent:app.handler", "absent: No such file"),
+        (
+            "--function a=.:src/app.handler",
+            "has no src/app.js, src/app.mjs, src/app.cjs or src/app.py",
+        ),
+        ("--function a=.:typed.handler", "typed.ts is TypeScript: compile it"),
+        ("--handler typed.ts", "typed.ts is TypeScript: compile it"),
+        ("--function a=.:two.handler", "two.py match the handler"),
+        ("--function a=.:app.one --function a:live=.:app.two", "names `a` twice"),
+        ("--function a=.:app.one --function-env b:KEY=1", "names `b`, but no --function does"),
+        ("--function a=.:app.one --function-env KEY=a:1", "expected NAME:KEY=VALUE"),
+        ("--function a=.:app.one --lambda-endpoint http://localhost:1", "cannot be used with"),
+        ("--handler app.js --env KEY", "expected KEY=VALUE"),
+        ("--handler app.js --env AWS_LAMBDA_FUNCTION_TIMEOUT=0", "seconds from 1 to 900"),
+        ("--env KEY=1", "add --function or --handler"),
+    ] {
+        let mut command = Command::new(binary());
+        command.args(["dev", "--ip", &own_ip().to_string()]).args(arguments.split(' '));
+        command.current_dir(folder.path()).kill_on_drop(true);
+        let output = within("the error", command.output()).await.unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && printed.contains(error), "{arguments}: {printed}");
+    }
+}
+
+/// Runs the functions `handler` in Node.js and `other` in Python.
+async fn start(arguments: &[&str], environment: &[(&str, &str)]) -> Dev {
+    Dev::start(moods(), &[&BOTH[..], arguments].concat(), environment).await
+}
+
+fn moods() -> TempDir {
+    let [node, python] = MOODS.map(|file| fs::read_to_string(Path::new(FILES).join(file)).unwrap());
+    folder_with(&[("node/src/moods.cjs", &node), ("python/src/moods.py", &python)])
+}
