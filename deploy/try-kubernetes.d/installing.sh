@@ -1,11 +1,10 @@
 # shellcheck shell=bash
 # The steps of try-kubernetes that install the chart as the manual says, and those that test Helm's own commands.
 
-# `block helm.md 'yaml values'` prints the first such block of that page. Only the image, the name `chat` and the
-# login service are replaced, the last by a name inside the namespace.
+# `block helm.md 'yaml values'` prints the first such block of that page. Only the image and the name `chat` are replaced.
 block() {
   awk -v fence="\`\`\`$2" 'found && /^```/ { exit } found; $0 == fence { found = 1 } END { exit !found }' "$ROOT/docs/$1" |
-    sed -E -e "s/\bchat\b/$N/g" -e "s/login.example.com/login.$N.svc/" -e "s#registry.example.com/posthorn:[0-9.]+#$IMAGE#" \
+    sed -E -e "s/\bchat\b/$N/g" -e "s#registry.example.com/posthorn:[0-9.]+#$IMAGE#" \
       -e "s#registry.example.com/posthorn, tag: \"[0-9.]+\"#${IMAGE%:*}, tag: \"${IMAGE##*:}\"#"
 }
 
@@ -49,13 +48,22 @@ post_across() {
 }
 
 try_guide() {
-  step "install with a grant, and deploy the API of the guide"
+  step "install with a grant and the console, and deploy the API of the guide"
   new_clone
+  local example=$CLONE/docs/examples/first-api
+  mkdir -p "$example"
+  sed "s/^  chat:/  $N:/" "$ROOT/docs/examples/first-api/chat-with-login.yaml" >"$example/api.yaml"
+  "$POSTHORN" secret >"$example/login.key"
+  follow kubernetes.md init
+  block kubernetes.md "yaml values" | tail -n +2 | sed -i '/^config:/r /dev/stdin' "$CLONE/values.yaml"
   follow kubernetes.md install
   follow kubernetes.md test
-  block kubernetes.md "yaml try=api" >"$CLONE/api.yaml"
-  k create secret generic team --from-file "$CLONE/api.yaml" --from-file "token=$CLONE/secrets/deployer.token" >/dev/null
+  # The API server must accept the manifest. Its pods need an image that this script does not have.
+  k apply --dry-run=server -f "$ROOT/docs/examples/first-api/backend.yaml"
+  k create secret generic team --from-file "$example/api.yaml" --from-file "token=$CLONE/secrets/deployer.token" >/dev/null
   team deploy api.yaml --stage prod
+  forward posthorn-0
+  curl -fsS --max-time 10 --noproxy 127.0.0.1 -o /dev/null "http://$ADMIN/console/" || fail "the console is off"
 }
 
 try_manual() {

@@ -48,7 +48,7 @@ fn documented_configurations_are_valid() {
         };
         let written = match &block.marks[..] {
             // A file of another program.
-            [mark] if mark == "other" || mark == "values" => continue,
+            [mark, ..] if mark == "other" || mark == "values" => continue,
             [mark] if mark == "stage" => {
                 json!({ "apis": { "chat": { "stages": { "shown": written } } } })
             }
@@ -131,7 +131,7 @@ fn documented_secrets(pages: &[Page]) -> Vec<Value> {
         let Some((_, arguments)) = command.split_once("create secret generic ") else { continue };
         let mut words = arguments.split(" --from-file ");
         let name = words.next();
-        let keys = words.filter_map(|file| file.split('=').next());
+        let keys = words.filter_map(|file| file.split('=').next()?.rsplit('/').next());
         let data: Value = keys.map(|key| (key, STANDARD.encode(SECRET))).collect();
         secrets.push(json!({ "kind": "Secret", "metadata": { "name": name }, "data": data }));
     }

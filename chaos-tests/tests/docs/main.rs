@@ -12,6 +12,7 @@ mod examples;
 mod facts;
 mod links;
 mod pages;
+mod production;
 mod references;
 mod retries;
 mod transcripts;

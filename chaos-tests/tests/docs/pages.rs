@@ -15,6 +15,7 @@ pub struct Page {
 }
 
 /// A fenced code block.
+#[derive(Default)]
 pub struct Block {
     pub path: PathBuf,
     /// The line number of its first line in the page.
@@ -78,6 +79,13 @@ impl Page {
         anchors
     }
 
+    /// The first block that contains this text.
+    pub fn block_with(&self, text: &str) -> String {
+        let block = self.blocks.iter().find(|block| block.text.contains(text));
+        let path = self.path.display();
+        block.unwrap_or_else(|| panic!("{path} has no block with `{text}`")).text.clone()
+    }
+
     /// Code within the text, with its line numbers.
     pub fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let prose = self.prose.iter().enumerate();
@@ -98,6 +106,12 @@ impl fmt::Display for Block {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.path.display(), self.line)
     }
+}
+
+/// Like `str::replace`, but fails if a page no longer has the text.
+pub fn replaced(text: &str, from: &str, to: &str) -> String {
+    assert!(text.contains(from), "`{from}` is not in `{text}`");
+    text.replace(from, to)
 }
 
 /// All pages.

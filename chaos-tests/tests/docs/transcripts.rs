@@ -33,12 +33,24 @@ async fn the_tutorial_works_as_documented() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_api_works_as_documented() {
-    play_in_first_api_folder("docs/first-api.md", 11).await;
+    let mut stage = first_api_stage(11).await;
+    stage.perform("docs/first-api.md").await;
+    stage.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grpc_backend_works_as_documented() {
-    play_in_first_api_folder("docs/grpc.md", 13).await;
+    let mut stage = first_api_stage(13).await;
+    stage.path = format!("{}:{}", tools::python("grpc").await.programs().display(), stage.path);
+    stage.perform("docs/grpc.md").await;
+    // The page ends with the backend in Python.
+    let session = r#"$ posthorn connect ws://127.0.0.1:8080/chat/dev
+> {"action":"sendmessage","text":"hello"}
+AQEBAQEBAQEBAQEBAQEBAQ said: hello
+> {"action":"other"}
+unknown action"#;
+    stage.run("3", session).await;
+    stage.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,17 +114,21 @@ async fn play(path: &str, place: u32) {
     stage.leave().await;
 }
 
-async fn play_in_first_api_folder(path: &str, place: u32) {
-    let mut stage = first_api_stage(place).await;
-    stage.perform(path).await;
-    stage.leave().await;
+pub async fn first_api_stage(place: u32) -> Stage {
+    let mut stage = top_folder_stage(place).await;
+    stage.working_folder.push("docs/examples/first-api");
+    stage
 }
 
-pub async fn first_api_stage(place: u32) -> Stage {
-    let mut stage = Stage::new(place);
-    stage.working_folder.push("docs/examples/first-api");
+/// Terminals open in the top folder, and can run the scripts of `docs/examples/first-api`.
+pub async fn top_folder_stage(place: u32) -> Stage {
+    let stage = Stage::new(place);
     // These replace `npm install`. Node.js also searches the parent folders.
-    for (packages, link) in [("aws-sdk", "node_modules"), ("grpc", "docs/node_modules")] {
+    for (packages, link) in [
+        ("aws-sdk", "node_modules"),
+        ("grpc", "docs/node_modules"),
+        ("jsonwebtoken", "docs/examples/node_modules"),
+    ] {
         let node = tools::node(packages).await.command();
         let modules = node.as_std().get_envs().find_map(|(_, value)| value);
         stage.link(Path::new(modules.expect("NODE_PATH is set")), link);
@@ -125,9 +141,15 @@ const EXAMPLE: &str = "cargo run -p posthorn-chaos --example backend --";
 /// How pages call the binary before it is in the `PATH`.
 const BUILT: [&str; 2] = ["cargo run -p posthorn --", "target/debug/posthorn"];
 /// Pages may leave these commands at their default address.
-const DEPLOYING: [&str; 2] = ["posthorn deploy", "posthorn rollback"];
+const CALLING: [&str; 5] = [
+    "posthorn apis list",
+    "posthorn connections list",
+    "posthorn deploy",
+    "posthorn failures",
+    "posthorn rollback",
+];
 /// The test has already done the work of these commands.
-const PREPARED: [&str; 3] = ["cargo build", "export PATH=", "npm install"];
+const PREPARED: [&str; 4] = ["cargo build", "export PATH=", "npm install", "pip install"];
 
 /// Nodes log these warnings when they or their peers get no CPU time for a moment.
 const STALL_WARNINGS: [&str; 5] = [
@@ -200,7 +222,13 @@ impl Stage {
         assert!(count > 1, "{path} needs more than one terminal block");
     }
 
-    async fn play(&mut self, terminal: &str, block: &Block) {
+    /// Runs a session that no page shows in this form.
+    pub async fn run(&mut self, terminal: &str, session: &str) {
+        let block = Block { text: session.to_owned(), ..Block::default() };
+        self.play(terminal, &block).await;
+    }
+
+    pub async fn play(&mut self, terminal: &str, block: &Block) {
         if !self.terminals.contains_key(terminal) {
             let opened = Terminal::open(&self.folder.path().join(&self.working_folder), &self.path);
             self.terminals.insert(terminal.to_owned(), opened);
@@ -228,8 +256,8 @@ impl Stage {
                 if command == "posthorn init" {
                     command.push_str(&format!(" --host {address}"));
                 }
-                let deploys = DEPLOYING.iter().any(|start| command.starts_with(start));
-                if deploys && !command.contains("--api") {
+                let calls = CALLING.iter().any(|start| command.starts_with(start));
+                if calls && !command.contains("--api ") {
                     command.push_str(" --api 127.0.0.1:8081");
                 }
                 if !PREPARED.iter().any(|start| command.starts_with(start)) {
@@ -430,8 +458,8 @@ fn copy(from: &Path, to: &Path, address: &str) {
     std::fs::create_dir_all(to).expect("a folder can be created");
     for entry in std::fs::read_dir(from).expect("a folder can be listed") {
         let entry = entry.expect("an entry can be read");
-        // The stage `courier` leaves its builds there, and a reader their packages.
-        if entry.file_name() == "target" || entry.file_name() == "node_modules" {
+        // The stage `courier` leaves its builds there, and a reader their packages and stubs.
+        if ["target", "node_modules", "posthorn"].iter().any(|name| entry.file_name() == *name) {
             continue;
         }
         if entry.path().is_dir() {

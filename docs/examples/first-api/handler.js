@@ -1,5 +1,5 @@
 // @ts-check
-// The Lambda functions of "Your first API": posthorn dev --handler handler.js
+// The Lambda functions of the API `chat`: posthorn dev --handler handler.js
 // @ts-ignore: `npm install` adds this package.
 const { ApiGatewayManagementApi } = require("@aws-sdk/client-apigatewaymanagementapi");
 

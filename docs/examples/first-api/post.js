@@ -13,8 +13,13 @@ const proto = loader.loadSync("posthorn/v1/connection_service.proto", { includeD
 const { ConnectionService } = grpc.loadPackageDefinition(proto).posthorn.v1;
 const { NOT_FOUND, UNAVAILABLE, DEADLINE_EXCEEDED } = grpc.status;
 
-const nodes = ["127.0.0.1:8101", "127.0.0.1:8091", "127.0.0.1:8081"].map((address) => {
-  const client = new ConnectionService(address, grpc.credentials.createInsecure());
+// If a name resolves to several nodes, each attempt goes to the next one.
+const options = { "grpc.service_config": JSON.stringify({ loadBalancingConfig: [{ round_robin: {} }] }) };
+const token = process.env.POSTHORN_TOKEN?.trim();
+
+const addresses = process.env.POSTHORN_NODES ?? "127.0.0.1:8101,127.0.0.1:8091,127.0.0.1:8081";
+const nodes = addresses.split(",").map((address) => {
+  const client = new ConnectionService(address, grpc.credentials.createInsecure(), options);
   return { postToConnection: promisify(client.PostToConnection.bind(client)) };
 });
 let lastWorkingNode = nodes[0];
@@ -28,6 +33,7 @@ async function post(connectionId, text) {
     const node = nodes[(first + attempt - 1) % nodes.length];
     const metadata = new grpc.Metadata();
     metadata.set("posthorn-attempt", String(attempt));
+    if (token) metadata.set("authorization", `Bearer ${token}`);
     try {
       await node.postToConnection(request, metadata, { deadline: Date.now() + 2000 });
       lastWorkingNode = node;

@@ -1,5 +1,5 @@
 // @ts-check
-// Receives the events of chat-grpc.yaml by gRPC: node server.js
+// The backend of the API `chat`, which receives events by gRPC: node server.js
 const { callbackify, promisify } = require("node:util");
 // @ts-ignore: `npm install` adds this package.
 const grpc = require("@grpc/grpc-js");
@@ -10,17 +10,25 @@ const includeDirs = [`${__dirname}/../../../proto`];
 const proto = loader.loadSync("posthorn/v1/integration_service.proto", { includeDirs });
 const { IntegrationService } = grpc.loadPackageDefinition(proto).posthorn.v1;
 
-/** @param {{ request: { routeKey: string, context: { connectionId: string }, message: { text: string } } }} call */
+/** @typedef {{ connectionId: string, userId?: string }} Context */
+
+/** @param {{ request: { routeKey: string, context: Context, message: { text: string } } }} call */
 async function handleEvent({ request: { routeKey, context, message } }) {
   console.log(routeKey, context.connectionId);
-  if (routeKey === "sendmessage") return { text: `you said: ${JSON.parse(message.text).text}` };
-  return { status: 200 };
+  if (routeKey === "$connect" || routeKey === "$disconnect") return { status: 200 };
+  if (routeKey !== "sendmessage") return { text: "unknown action" };
+
+  const sender = context.userId || context.connectionId;
+  return { text: `${sender} said: ${JSON.parse(message.text).text}` };
 }
 
 async function main() {
   const server = new grpc.Server();
   server.addService(IntegrationService.service, { handleEvent: callbackify(handleEvent) });
-  await promisify(server.bindAsync).call(server, "127.0.0.1:9000", grpc.ServerCredentials.createInsecure());
+  const address = process.env.LISTEN ?? "127.0.0.1:9000";
+  await promisify(server.bindAsync).call(server, address, grpc.ServerCredentials.createInsecure());
+  // Nodes do not retry a message, so finish the calls in progress before exiting.
+  process.once("SIGTERM", () => server.tryShutdown(() => process.exit()));
   console.log("listening");
 }
 
