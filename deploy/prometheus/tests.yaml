@@ -13,7 +13,7 @@ tests:
       - { series: 'posthorn_raft_is_leader{job="posthorn",instance="1"}', values: '1x240' }
       - { series: 'posthorn_raft_leader_changes_total{job="posthorn",instance="0"}', values: '1x220 2x20' }
       - { series: 'posthorn_directory_lag_entries{job="posthorn",instance="0"}', values: '500x240' }
-      - { series: 'posthorn_directory_orphans_oldest_seconds{job="posthorn",instance="0"}', values: '0x200 0+15x40' }
+      - { series: 'posthorn_directory_orphans_oldest_seconds{job="posthorn",instance="0"}', values: '0x220 0+15x20' }
       - { series: 'posthorn_peers_refused_total{job="posthorn",instance="0",cause="version"}', values: '2x240' }
       - { series: 'posthorn_posts_forward_seconds_bucket{job="posthorn",instance="0",outcome="ok",le="0.25"}', values: '0+100x240' }
       - { series: 'posthorn_posts_forward_seconds_bucket{job="posthorn",instance="0",outcome="ok",le="+Inf"}', values: '0+100x240' }
@@ -84,6 +84,15 @@ tests:
         exp_samples:
           - { labels: '{alertname="PosthornDiskLow",severity="ticket",instance="1"}', value: 1 }
       - { expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 8m, exp_samples: [] }
+
+  - name: no alert fires if the new leader is scraped 45 seconds after the old one
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_raft_is_leader{job="posthorn",instance="0"}', values: '1x4 0x20' }
+      - { series: 'posthorn_raft_is_leader{job="posthorn",instance="1"}', values: '0x7 1x16' }
+    promql_expr_test:
+      - { expr: 'count by (alertname) (last_over_time(ALERTS{alertstate="firing"}[1h]))', eval_time: 5m, exp_samples: [] }
 
   - name: PosthornNoLeader, but not during an election
     interval: 15s
@@ -199,16 +208,20 @@ tests:
         exp_samples:
           - { labels: '{alertname="PosthornHistoryGaps",severity="ticket",cause="lost"}', value: 1 }
 
-  - name: PosthornHandshakesFail
+  - name: PosthornHandshakesFail, but not for a backend, or for a rolling restart of two minutes
     interval: 15s
     input_series:
       - *scraped
-      - { series: 'posthorn_connections_opened_total{job="posthorn",instance="0"}', values: '0+10x60' }
-      - { series: 'posthorn_handshakes_refused_total{job="posthorn",instance="0",cause="backend_failed"}', values: '0+1x60' }
+      - { series: 'posthorn_connections_opened_total{job="posthorn",installation="a",instance="0"}', values: '0+10x60' }
+      - { series: 'posthorn_handshakes_refused_total{job="posthorn",installation="a",instance="0",cause="too_many"}', values: '0+1x60' }
+      - { series: 'posthorn_connections_opened_total{job="posthorn",installation="b",instance="0"}', values: '0+10x60' }
+      - { series: 'posthorn_handshakes_refused_total{job="posthorn",installation="b",instance="0",cause="backend_failed"}', values: '0+10x60' }
+      - { series: 'posthorn_connections_opened_total{job="posthorn",installation="c",instance="0"}', values: '0+10x60' }
+      - { series: 'posthorn_handshakes_refused_total{job="posthorn",installation="c",instance="0",cause="too_fast"}', values: '0x10 100+100x8 900x40' }
     promql_expr_test:
-      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, severity, installation) (last_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 15m
-        exp_samples: [{ labels: '{alertname="PosthornHandshakesFail",severity="page"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="PosthornHandshakesFail",severity="page",installation="a"}', value: 1 }]
 
   - name: PosthornApiFull, after five minutes, but not for displaced unauthenticated connections
     interval: 15s
@@ -231,7 +244,7 @@ tests:
     promql_expr_test:
       - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{ labels: '{alertname="PosthornIntegrationsFail",severity="page"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="PosthornIntegrationsFail",severity="ticket"}', value: 1 }]
 
   - name: PosthornNodeDown
     interval: 15s
@@ -275,16 +288,21 @@ tests:
         eval_time: 5m
         exp_samples: [{ labels: '{alertname="PosthornElections",severity="ticket"}', value: 1 }]
 
-  - name: PosthornDisconnectsPending
+  - name: PosthornDisconnectsPending, before and after nodes give the calls up at their default of ten minutes
     interval: 15s
     input_series:
       - *scraped
-      - { series: 'posthorn_directory_orphans_oldest_seconds{job="posthorn",instance="0"}', values: '0+15x60' }
+      - { series: 'posthorn_directory_orphans_oldest_seconds{job="posthorn",instance="0"}', values: '0+15x40 0x80' }
+      - { series: 'posthorn_disconnects_given_up_total{job="posthorn",instance="0"}', values: '0x40 8x80' }
     promql_expr_test:
-      - { expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 10m, exp_samples: [] }
+      - { expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 5m, exp_samples: [] }
       - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
-        eval_time: 13m
+        eval_time: 7m
         exp_samples: [{ labels: '{alertname="PosthornDisconnectsPending",severity="ticket"}', value: 1 }]
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{alertname="PosthornDisconnectsPending",severity="ticket"}', value: 1 }]
+      - { expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 27m, exp_samples: [] }
 
   - name: PosthornCommitsSlow
     interval: 15s
@@ -588,8 +606,8 @@ tests:
       - expr: count by (alertname, severity, api, route) (ALERTS{alertstate="firing"})
         eval_time: 570s
         exp_samples:
-          - { labels: '{alertname="PosthornBackendFails",severity="page",api="shop",route="pay"}', value: 1 }
-          - { labels: '{alertname="PosthornBackendFails",severity="page",api="small",route="$default"}', value: 1 }
+          - { labels: '{alertname="PosthornBackendFails",severity="ticket",api="shop",route="pay"}', value: 1 }
+          - { labels: '{alertname="PosthornBackendFails",severity="ticket",api="small",route="$default"}', value: 1 }
 
   - name: PosthornBackendRejects, but not for some rejections
     interval: 15s
@@ -640,9 +658,9 @@ tests:
       - expr: count by (alertname, severity, api, outcome) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples:
-          - { labels: '{alertname="PosthornLoginsRejected",severity="page",api="key",outcome="invalid_credentials"}', value: 1 }
-          - { labels: '{alertname="PosthornLoginsRejected",severity="page",api="secret",outcome="backend_rejected"}', value: 1 }
-          - { labels: '{alertname="PosthornLoginsRejected",severity="page",api="cookie",outcome="no_credentials"}', value: 1 }
+          - { labels: '{alertname="PosthornLoginsRejected",severity="ticket",api="key",outcome="invalid_credentials"}', value: 1 }
+          - { labels: '{alertname="PosthornLoginsRejected",severity="ticket",api="secret",outcome="backend_rejected"}', value: 1 }
+          - { labels: '{alertname="PosthornLoginsRejected",severity="ticket",api="cookie",outcome="no_credentials"}', value: 1 }
 
   - name: no alert fires for expired tokens, bans, some wrong tokens, or a probe without a token
     interval: 15s
@@ -851,3 +869,192 @@ tests:
           - { labels: '{alertname="PosthornDeploymentSecretInvalid",severity="ticket",installation="c"}', value: 1 }
           - { labels: '{alertname="PosthornDeploymentExportFails",severity="ticket",installation="d"}', value: 1 }
           - { labels: '{alertname="PosthornDeploymentConflict",severity="ticket",installation="f"}', value: 1 }
+
+  - name: PosthornStageFails once for each stage, whatever the cause
+    interval: 1m
+    input_series:
+      - *scraped
+      # Handshakes and messages fail, at two nodes.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="dead",stage="prod",request="handshake",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="dead",stage="prod",request="handshake",outcome="failed"}', values: '0+5x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="dead",stage="prod",request="message",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="dead",stage="prod",request="message",outcome="failed"}', values: '0+5x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="1",api="dead",stage="prod",request="message",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="1",api="dead",stage="prod",request="message",outcome="failed"}', values: '0+5x12' }
+      # One route of several fails.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="route",stage="prod",request="message",outcome="served"}', values: '0+80x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="route",stage="prod",request="message",outcome="failed"}', values: '0+20x12' }
+      # One node has a wrong key.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="key",stage="prod",request="handshake",outcome="served"}', values: '0+20x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="key",stage="prod",request="handshake",outcome="failed"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="1",api="key",stage="prod",request="handshake",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="1",api="key",stage="prod",request="handshake",outcome="failed"}', values: '0+10x12' }
+      # The authorizer denies almost every client.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="denied",stage="prod",request="handshake",outcome="served"}', values: '0+1x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="denied",stage="prod",request="handshake",outcome="rejected"}', values: '0+90x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="denied",stage="prod",request="handshake",outcome="failed"}', values: '0+0x12' }
+      # The backend responds to all messages with 404.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="path",stage="prod",request="message",outcome="served"}', values: '0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="path",stage="prod",request="message",outcome="rejected"}', values: '0+30x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="1",api="path",stage="prod",request="message",outcome="rejected"}', values: '0+30x12' }
+      # The only client fails, although backends can post to older connections.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="small",stage="prod",request="handshake",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="small",stage="prod",request="handshake",outcome="failed"}', values: '0+1x12' }
+      - { series: 'posthorn_api_posts_total{job="posthorn",instance="0",api="small",stage="prod",outcome="ok"}', values: '0+5x12' }
+      # The stage is new, and its node restarts.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="new",stage="prod",request="message",outcome="served"}', values: '_x4 0x7' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="new",stage="prod",request="message",outcome="failed"}', values: '_x4 5 10 5 10 15 20 25 30' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, api) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: []
+      - expr: count by (alertname, severity, api) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="dead"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="route"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="key"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="denied"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="path"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="small"}', value: 1 }
+      - expr: count by (alertname, severity, api) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="dead"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="route"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="key"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="denied"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="path"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="small"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="new"}', value: 1 }
+
+  - name: no alert fires for one client, or for the usual share of failures
+    interval: 1m
+    input_series:
+      - *scraped
+      # One client sends messages without a route, and messages that the backend rejects.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="nonsense",stage="prod",request="message",outcome="served"}', values: '0+2x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="nonsense",stage="prod",request="message",outcome="rejected"}', values: '0+1x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="nonsense",stage="prod",request="message",outcome="failed"}', values: '0+1x12' }
+      # Its failures do not add up with the ordinary rejections of other clients.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="strict",stage="prod",request="message",outcome="served"}', values: '0+4x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="strict",stage="prod",request="message",outcome="rejected"}', values: '0+3x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="strict",stage="prod",request="message",outcome="failed"}', values: '0+1x12' }
+      # One client tries a wrong token at every node.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="loop",stage="prod",request="handshake",outcome="served"}', values: '0+1x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="loop",stage="prod",request="handshake",outcome="failed"}', values: '0+1x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="1",api="loop",stage="prod",request="handshake",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="1",api="loop",stage="prod",request="handshake",outcome="failed"}', values: '0+1x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="2",api="loop",stage="prod",request="handshake",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="2",api="loop",stage="prod",request="handshake",outcome="failed"}', values: '0+1x12' }
+      # Probes and forgotten browser tabs have no valid token.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="probe",stage="prod",request="handshake",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="probe",stage="prod",request="handshake",outcome="rejected"}', values: '0+9x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="probe",stage="prod",request="handshake",outcome="failed"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="large",stage="prod",request="handshake",outcome="served"}', values: '0+400x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="large",stage="prod",request="handshake",outcome="rejected"}', values: '0+550x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="large",stage="prod",request="handshake",outcome="failed"}', values: '0+50x12' }
+      # These stages only send.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="posts",stage="prod",request="message",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="posts",stage="prod",request="message",outcome="failed"}', values: '0+1x12' }
+      - { series: 'posthorn_api_posts_total{job="posthorn",instance="1",api="posts",stage="prod",outcome="ok"}', values: '0+1x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="news",stage="prod",request="message",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="news",stage="prod",request="message",outcome="failed"}', values: '0+1x12' }
+      - { series: 'posthorn_api_publishes_total{job="posthorn",instance="1",api="news",stage="prod",outcome="ok"}', values: '0+1x12' }
+      # The backend is away for less than a minute.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="restart",stage="prod",request="message",outcome="served"}', values: '0+50x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="restart",stage="prod",request="message",outcome="failed"}', values: '0x3 50x8' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, api) (last_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 12m
+        exp_samples: []
+
+  - name: PosthornStageFails for three clients but not for one, with scrapes every 15 seconds
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="three",stage="prod",request="message",outcome="served"}', values: '0x3 6x3 12x3 18x3 24x3 30x3 36x3 42x3 48x3 54x3 60x3' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="three",stage="prod",request="message",outcome="failed"}', values: '0x3 3x3 6x3 9x3 12x3 15x3 18x3 21x3 24x3 27x3 30x3' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="one",stage="prod",request="message",outcome="served"}', values: '0x3 2x3 4x3 6x3 8x3 10x3 12x3 14x3 16x3 18x3 20x3' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="one",stage="prod",request="message",outcome="failed"}', values: '0x3 1x3 2x3 3x3 4x3 5x3 6x3 7x3 8x3 9x3 10x3' }
+      # The client counts at the end of one minute and at the start of the next.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="edges",stage="prod",request="message",outcome="served"}', values: '0x3 2x3 4x3 6x3 8x3 10x3 12x3 14x3 16x3 18x3 20x3' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="edges",stage="prod",request="message",outcome="failed"}', values: '0 1 2x5 2 3 4x5 4 5 6x5 6 7 8x5 8 9 10x5 10 11 12x5' }
+      # A rolling restart moves the client from node to node, and each node counts it.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="moved",stage="prod",request="message",outcome="served"}', values: '0x3 2x3 4x3 6x3 8x3 10x3 12x3 14x3 16x3 18x3 20x3' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="moved",stage="prod",request="message",outcome="failed"}', values: '0x3 1x3 2x3 _ 0x3 1 1x3 2x3 3x3 4x3 5x3' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="1",api="moved",stage="prod",request="message",outcome="failed"}', values: '0x11 1x1 _ 0x26' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="2",api="moved",stage="prod",request="message",outcome="failed"}', values: '0x13 1x1 2 _ 0x23' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, api) (last_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="three"}', value: 1 }
+
+  - name: PosthornStageFails for three clients but not for one, with scrapes every 30 seconds
+    interval: 30s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="three",stage="prod",request="message",outcome="served"}', values: '0x1 6x1 12x1 18x1 24x1 30x1 36x1 42x1 48x1 54x1 60x1' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="three",stage="prod",request="message",outcome="failed"}', values: '0x1 3x1 6x1 9x1 12x1 15x1 18x1 21x1 24x1 27x1 30x1' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="one",stage="prod",request="message",outcome="served"}', values: '0x1 2x1 4x1 6x1 8x1 10x1 12x1 14x1 16x1 18x1 20x1' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="one",stage="prod",request="message",outcome="failed"}', values: '0x1 1x1 2x1 3x1 4x1 5x1 6x1 7x1 8x1 9x1 10x1' }
+      # The client counts at the end of one minute and at the start of the next.
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="edges",stage="prod",request="message",outcome="served"}', values: '0x1 2x1 4x1 6x1 8x1 10x1 12x1 14x1 16x1 18x1 20x1' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="edges",stage="prod",request="message",outcome="failed"}', values: '0 1 2x1 2 3 4x1 4 5 6x1 6 7 8x1 8 9 10x1 10 11 12x1' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, api) (last_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="three"}', value: 1 }
+
+  - name: PosthornStageFails during an upgrade, but not if an older node serves the other clients
+    interval: 1m
+    input_series:
+      - *scraped
+      - { series: 'posthorn_api_client_connections{job="posthorn",instance="0",api="served",stage="prod"}', values: '5x12' }
+      - { series: 'posthorn_api_client_connections{job="posthorn",instance="1",api="served",stage="prod"}', values: '5x12' }
+      - { series: 'posthorn_api_client_connections{job="posthorn",instance="0",api="broken",stage="prod"}', values: '5x12' }
+      - { series: 'posthorn_api_client_connections{job="posthorn",instance="1",api="broken",stage="prod"}', values: '5x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="served",stage="prod",request="message",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="served",stage="prod",request="message",outcome="failed"}', values: '0+1x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="broken",stage="prod",request="message",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="broken",stage="prod",request="message",outcome="failed"}', values: '0+5x12' }
+      - { series: 'posthorn_api_client_connections{job="posthorn",instance="0",api="upgraded",stage="prod"}', values: '1x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="upgraded",stage="prod",request="message",outcome="served"}', values: '0+0x12' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",instance="0",api="upgraded",stage="prod",request="message",outcome="failed"}', values: '0+1x12' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, api) (last_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="broken"}', value: 1 }
+          - { labels: '{alertname="PosthornStageFails",severity="page",api="upgraded"}', value: 1 }
+
+  - name: an alert links to a node of its cluster that is up, and ends two minutes after the failures
+    interval: 1m
+    input_series:
+      - { series: 'up{job="posthorn",installation="a",instance="10.0.0.1:9090"}', values: '1x12' }
+      - { series: 'up{job="posthorn",installation="b",instance="10.0.1.1:9090"}', values: '0x12' }
+      - { series: 'up{job="posthorn",installation="b",instance="10.0.1.2:9090"}', values: '1x12' }
+      - { series: 'up{job="posthorn",installation="c",instance="10.0.2.1:9090"}', values: '1 stale' }
+      - { series: 'posthorn_api_clients_total{job="posthorn",installation="b",instance="10.0.1.2:9090",api="chat",stage="prod",request="message",outcome="failed"}', values: '0+5x6 30x5' }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: PosthornStageFails
+        exp_alerts:
+          - exp_labels: { severity: page, job: posthorn, installation: b, api: chat, stage: prod }
+            exp_annotations:
+              summary: Clients of chat/prod cannot connect, or their messages fail
+              description: Run `posthorn apis list chat` to see the latest deployment, and `posthorn failures --api-id chat --stage prod` to see the cause.
+              runbook: docs/runbook.md#posthornstagefails
+              runbook_url: http://10.0.1.2:9090/runbook#posthornstagefails
+      - { eval_time: 8m, alertname: PosthornStageFails, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: PosthornTargetsMissing
+        exp_alerts:
+          - exp_labels: { severity: page, job: posthorn, installation: c }
+            exp_annotations:
+              summary: Prometheus finds no node of c
+              description: The nodes were removed, or service discovery does not find them. Check the pods, and the scrape configuration of the job posthorn.
+              runbook: docs/runbook.md#posthorntargetsmissing
+              runbook_url: http://10.0.2.1:9090/runbook#posthorntargetsmissing

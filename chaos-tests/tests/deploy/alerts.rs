@@ -27,6 +27,7 @@ fn each_alert_has_an_entry_in_the_runbook() {
     let runbook = root().join("docs/runbook.md");
     let runbook = std::fs::read_to_string(runbook).unwrap();
     let entries = runbook.lines().filter_map(|line| line.strip_prefix("## "));
+    let entries = entries.filter(|heading| heading.starts_with("Posthorn"));
     let entries: BTreeSet<_> = entries.map(str::to_owned).collect();
     let alerts = alerts();
     assert_eq!(entries, alerts.iter().cloned().collect());
@@ -36,6 +37,10 @@ fn each_alert_has_an_entry_in_the_runbook() {
         assert!(severity == "page" || severity == "ticket", "{name}: {severity}");
         let entry = format!("docs/runbook.md#{}", name.to_lowercase());
         assert_eq!(annotations["runbook"], entry);
+        let link = format!("/runbook#{}{{{{ end }}}}", name.to_lowercase());
+        assert!(annotations["runbook_url"].as_str().unwrap().ends_with(&link), "{name}");
+        let opening = format!("## {name}\n\n**Severity: {}.**", severity.as_str().unwrap());
+        assert!(runbook.contains(&opening), "the runbook gives {name} another severity");
         assert!(annotations["summary"].is_string() && annotations["description"].is_string());
     }
 }
@@ -161,7 +166,7 @@ fn matched(expression: &str) -> Vec<(&str, &str)> {
     let parts: Vec<_> = expression.split('"').collect();
     for pair in parts.chunks_exact(2) {
         let before = pair[0].trim_end_matches(['=', '~', '!']);
-        for label in ["cause", "outcome"] {
+        for label in ["cause", "outcome", "request"] {
             if before.ends_with(label) {
                 pairs.extend(pair[1].split('|').map(|value| (label, value)));
             }

@@ -328,6 +328,21 @@ async fn a_signing_secret_reaches_the_nodes_and_the_validation_job() {
     }
 }
 
+#[tokio::test]
+async fn a_value_replaces_the_address_in_every_link_to_the_runbook() {
+    let url = "https://wiki.example.com/runbook.html";
+    let settings = format!("prometheus.rules.enabled=true,prometheus.rules.runbookUrl={url}");
+    let release = Release::with(&settings).await;
+    let groups = release.object("PrometheusRule")["spec"]["groups"].as_array().unwrap();
+    let rules = groups.iter().flat_map(|group| group["rules"].as_array().unwrap());
+    let alerts: Vec<_> = rules.filter(|rule| rule["alert"].is_string()).collect();
+    assert!(alerts.len() > 50);
+    for alert in alerts {
+        let anchor = alert["alert"].as_str().unwrap().to_lowercase();
+        assert_eq!(alert["annotations"]["runbook_url"], format!("{url}#{anchor}"));
+    }
+}
+
 /// The network plugin of OpenShift would open all ports for a rule with a named one.
 #[tokio::test]
 async fn the_network_policy_has_the_numbers_of_its_ports() {

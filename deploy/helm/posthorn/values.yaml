@@ -265,6 +265,9 @@ prometheus:
   # The rules cover all releases that a Prometheus scrapes. Enable them in one.
   rules:
     enabled: false
+    # The runbook's address in the alerts' links, such as http://127.0.0.1:9090/runbook with `kubectl port-forward`.
+    # Empty: /runbook at the address at which Prometheus scrapes a pod.
+    runbookUrl: ""
   # Labels by which your Prometheus selects monitors and rules.
   labels: {}
   # The Secret, as {name, key}, with the token of a principal with the permission */*/metrics. Not needed if

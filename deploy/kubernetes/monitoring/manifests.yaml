@@ -92,12 +92,51 @@ spec:
         record: installation:posthorn_publishes:rate5m
       - expr: histogram_quantile(0.99, sum by (job, installation, le) (rate(posthorn_publish_seconds_bucket[5m])))
         record: installation:posthorn_publish_seconds:p99_5m
+    - name: posthorn.stages
+      rules:
+      - expr: sum by (job, installation, api, stage, request, outcome) (increase(posthorn_api_clients_total[2m]))
+        record: stage_outcome:posthorn_api_clients:increase2m
+      - expr: stage_outcome:posthorn_api_clients:increase2m / ignoring (outcome) group_left
+          sum without (outcome) (stage_outcome:posthorn_api_clients:increase2m)
+        record: stage_outcome:posthorn_api_clients:share2m
+      - alert: PosthornStageFails
+        annotations:
+          description: Run `posthorn apis list {{ $labels.api }}` to see the latest deployment,
+            and `posthorn failures --api-id {{ $labels.api }} --stage {{ $labels.stage
+            }}` to see the cause.
+          runbook: docs/runbook.md#posthornstagefails
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornstagefails{{
+            end }}'
+          summary: Clients of {{ $labels.api }}/{{ $labels.stage }} cannot connect, or
+            their messages fail
+        expr: group by (job, installation, api, stage) ( (stage_outcome:posthorn_api_clients:share2m{outcome="failed"}
+          > 0.1 and on (job, installation, api, stage, request) ( stage_outcome:posthorn_api_clients:increase2m{request="message",outcome="failed"}
+          > 3 or increase(posthorn_api_clients_total{request="handshake",outcome="failed"}[2m])
+          > 3)) or ((stage_outcome:posthorn_api_clients:share2m{outcome="failed"} > 0.1
+          and ignoring (outcome) stage_outcome:posthorn_api_clients:increase2m{outcome="served"}
+          == 0) unless (stage_outcome:posthorn_api_clients:increase2m{request="message"}
+          and on (job, installation, api, stage) ( increase(posthorn_api_posts_total{outcome="ok"}[2m])
+          > 0 or increase(posthorn_api_publishes_total{outcome="ok"}[2m]) > 0)) unless
+          on (job, installation, api, stage) (posthorn_api_client_connections unless ignoring
+          (request, outcome) posthorn_api_clients_total)) or (stage_outcome:posthorn_api_clients:share2m{outcome="served"}
+          < 0.25 and on (job, installation, api, stage, request) ( sum by (job, installation,
+          api, stage, request) (increase(posthorn_api_clients_total{request="message",outcome!="served"}[5m]))
+          > 50 or sum without (outcome) (increase(posthorn_api_clients_total{request="handshake",outcome!="served"}[5m]))
+          > 50)))
+        for: 3m
+        labels:
+          severity: page
     - name: posthorn.alerts
       rules:
       - alert: PosthornAllNodesDown
         annotations:
           description: All nodes are down, or Prometheus cannot reach them or has no permission.
+            Run `posthorn health` on a node to find out which.
           runbook: docs/runbook.md#posthornallnodesdown
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornallnodesdown{{
+            end }}'
           summary: No node of {{ or $labels.installation $labels.job }} can be scraped
         expr: max by (job, installation) (up{job="posthorn"}) == 0
         for: 1m
@@ -106,7 +145,11 @@ spec:
       - alert: PosthornTargetsMissing
         annotations:
           description: The nodes were removed, or service discovery does not find them.
+            Check the pods, and the scrape configuration of the job posthorn.
           runbook: docs/runbook.md#posthorntargetsmissing
+          runbook_url: '{{ range printf `topk(1, last_over_time(up{job="posthorn",installation=%q}[1d]))`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorntargetsmissing{{
+            end }}'
           summary: Prometheus finds no node of {{ or $labels.installation $labels.job
             }}
         expr: (group by (job, installation) (last_over_time(up{job="posthorn",installation!=""}[1d]))
@@ -119,6 +162,9 @@ spec:
           description: Clients cannot connect. The nodes are paused, and close their connections
             after cluster.pause_max_s.
           runbook: docs/runbook.md#posthornnoquorum
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnoquorum{{
+            end }}'
           summary: No node of {{ or $labels.installation $labels.job }} is ready
         expr: max by (job, installation) (posthorn_ready) == 0
         for: 30s
@@ -128,15 +174,21 @@ spec:
         annotations:
           description: No client can connect. An election takes about a second.
           runbook: docs/runbook.md#posthornnoleader
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnoleader{{
+            end }}'
           summary: '{{ or $labels.installation $labels.job }} has no Raft leader'
         expr: sum by (job, installation) (posthorn_raft_is_leader) == 0
-        for: 30s
+        for: 90s
         labels:
           severity: page
       - alert: PosthornPostsFail
         annotations:
           description: Backends get UNAVAILABLE or DEADLINE_EXCEEDED.
           runbook: docs/runbook.md#posthornpostsfail
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpostsfail{{
+            end }}'
           summary: '{{ $value | humanizePercentage }} of posts in {{ or $labels.installation
             $labels.job }} fail, or their outcome is unknown'
         expr: sum by (job, installation) (installation_outcome:posthorn_posts:rate5m{outcome=~"unavailable|unknown|busy"})
@@ -148,6 +200,9 @@ spec:
         annotations:
           description: Backends get UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED.
           runbook: docs/runbook.md#posthornpublishesfail
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpublishesfail{{
+            end }}'
           summary: '{{ $value | humanizePercentage }} of publishes in {{ or $labels.installation
             $labels.job }} fail, or their outcome is unknown'
         expr: sum by (job, installation) (installation_outcome:posthorn_publishes:rate5m{outcome=~"unavailable|unknown|busy"})
@@ -160,6 +215,9 @@ spec:
           description: At these nodes, calls for the clients of that cell fail, and publishes
             skip it.
           runbook: docs/runbook.md#posthorncellunreachable
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncellunreachable{{
+            end }}'
           summary: '{{ $value }} of the nodes of {{ or $labels.installation $labels.job
             }} cannot reach cell {{ $labels.cell }}'
         expr: count by (job, installation, cell) (posthorn_cell_unreachable > 0 or posthorn_cell_absent
@@ -171,10 +229,15 @@ spec:
         annotations:
           description: Nodes reject clients that sent a valid request.
           runbook: docs/runbook.md#posthornhandshakesfail
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornhandshakesfail{{
+            end }}'
           summary: '{{ $value | humanizePercentage }} of handshakes in {{ or $labels.installation
-            $labels.job }} fail because of the nodes or backends'
-        expr: sum by (job, installation) (installation_cause:posthorn_handshakes_refused:rate5m{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|overloaded|backend_failed|timed_out"})
-          / installation:posthorn_handshakes:rate5m > 0.05
+            $labels.job }} fail because of the nodes'
+        expr: sum by (job, installation) (installation_cause:posthorn_handshakes_refused:rate5m{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|overloaded|timed_out"})
+          / installation:posthorn_handshakes:rate5m > 0.05 and on (job, installation)
+          increase(posthorn_handshakes_refused_total{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|overloaded|timed_out"}[2m])
+          > 0
         for: 5m
         labels:
           severity: page
@@ -182,7 +245,11 @@ spec:
         annotations:
           description: Authenticated callers use all of them. Others get 503 or UNAVAILABLE.
           runbook: docs/runbook.md#posthornapifull
-          summary: '{{ $labels.instance }} rejects backends: its API has no free connections'
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornapifull{{
+            end }}'
+          summary: '{{ $labels.instance }} rejects backends: its API listener has no free
+            connections'
         expr: sum by (job, installation, instance) (increase(posthorn_api_connections_refused_total{cause="full"}[5m]))
           > 0
         for: 5m
@@ -193,17 +260,23 @@ spec:
           description: Backends do not reply in time, cannot be reached, or have too many
             calls waiting.
           runbook: docs/runbook.md#posthornintegrationsfail
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornintegrationsfail{{
+            end }}'
           summary: '{{ $value | humanizePercentage }} of calls to backends in {{ or $labels.installation
             $labels.job }} fail'
         expr: sum by (job, installation) (installation_outcome:posthorn_integration_calls:rate5m{outcome!="answered"})
           / installation:posthorn_integration_calls:rate5m > 0.05
         for: 10m
         labels:
-          severity: page
+          severity: ticket
       - alert: PosthornNodeDown
         annotations:
           description: The node is down, or Prometheus cannot reach it or has no permission.
           runbook: docs/runbook.md#posthornnodedown
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnodedown{{
+            end }}'
           summary: '{{ $labels.instance }} cannot be scraped'
         expr: up{job="posthorn"} == 0
         for: 5m
@@ -214,6 +287,9 @@ spec:
           description: It runs, but is not part of a quorum. The cluster survives one
             such node of three, or two of five.
           runbook: docs/runbook.md#posthornnodenotready
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnodenotready{{
+            end }}'
           summary: '{{ $labels.instance }} is not ready'
         expr: posthorn_ready == 0 unless posthorn_drain_phase > 0
         for: 5m
@@ -221,9 +297,12 @@ spec:
           severity: ticket
       - alert: PosthornNodePaused
         annotations:
-          description: Its lease ended. A paused node rejects new clients, and keeps its
-            connections for cluster.pause_max_s.
+          description: It lost contact with the leader. A paused node rejects new clients,
+            and keeps its connections for cluster.pause_max_s.
           runbook: docs/runbook.md#posthornnodepaused
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnodepaused{{
+            end }}'
           summary: '{{ $labels.instance }} is paused, or paused within the last 15 minutes'
         expr: posthorn_paused == 1 or increase(posthorn_pauses_total[15m]) > 0
         labels:
@@ -233,6 +312,9 @@ spec:
           description: It slows or rejects publishers or new clients. Connected clients
             stay.
           runbook: docs/runbook.md#posthornnodeoverloaded
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnodeoverloaded{{
+            end }}'
           summary: '{{ $labels.instance }} is overloaded {{ $value | humanizePercentage
             }} of the time'
         expr: avg_over_time(posthorn_overloaded[5m]) > 0.5
@@ -244,6 +326,9 @@ spec:
           description: Above edge.memory_percent_max, it rejects new clients. At the limit,
             it is killed.
           runbook: docs/runbook.md#posthornmemoryshort
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornmemoryshort{{
+            end }}'
           summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its
             memory limit'
         expr: posthorn_memory_used_bytes / posthorn_memory_limit_bytes > 0.8
@@ -255,6 +340,9 @@ spec:
           description: The node shuts down when less than node.disk_free_bytes_min is
             free.
           runbook: docs/runbook.md#posthorndiskfilling
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndiskfilling{{
+            end }}'
           summary: The disk of {{ $labels.instance }} is almost full, or will be within
             six hours
         expr: posthorn_disk_free_bytes < posthorn_disk_reserve_bytes + 512 * 1024 * 1024
@@ -268,6 +356,9 @@ spec:
           description: The node shuts down. If the others would lose the quorum, it continues
             until the disk is full.
           runbook: docs/runbook.md#posthorndisklow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndisklow{{
+            end }}'
           summary: '{{ $labels.instance }} has little free disk space'
         expr: last_over_time(posthorn_disk_is_low[1h]) == 1
         labels:
@@ -276,6 +367,9 @@ spec:
         annotations:
           description: Each time, its clients lost their connections.
           runbook: docs/runbook.md#posthornnoderestarts
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnoderestarts{{
+            end }}'
           summary: '{{ $labels.instance }} was started {{ $value }} times within an hour'
         expr: changes(process_start_time_seconds{job="posthorn"}[1h]) > 2
         labels:
@@ -285,6 +379,9 @@ spec:
           description: It crashed, froze or was disconnected. Its clients lost their connections,
             and other nodes call their $disconnect.
           runbook: docs/runbook.md#posthornevictions
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornevictions{{
+            end }}'
           summary: A node of {{ or $labels.installation $labels.job }} did not respond
             and was evicted
         expr: sum by (job, installation) (increase(posthorn_evictions_total[15m])) > 0
@@ -295,6 +392,9 @@ spec:
           description: The network between the nodes, their disks or their CPUs are sometimes
             too slow.
           runbook: docs/runbook.md#posthornelections
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornelections{{
+            end }}'
           summary: The leader of {{ or $labels.installation $labels.job }} changed {{
             $value | humanize }} times within 15 minutes
         expr: max by (job, installation) (increase(posthorn_raft_leader_changes_total[15m]))
@@ -304,21 +404,28 @@ spec:
           severity: ticket
       - alert: PosthornDisconnectsPending
         annotations:
-          description: Backends still consider these clients connected. The calls are
-            repeated for cluster.disconnect_retry_max_s.
+          description: Backends still consider these clients connected. Nodes retry a
+            call for cluster.disconnect_retry_max_s.
           runbook: docs/runbook.md#posthorndisconnectspending
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndisconnectspending{{
+            end }}'
           summary: $disconnect calls in {{ or $labels.installation $labels.job }} have
-            been pending for {{ $value | humanizeDuration }}
+            been pending for five minutes, or were given up
         expr: max by (job, installation) (posthorn_directory_orphans_oldest_seconds) >
-          600
+          300 or sum by (job, installation) (increase(posthorn_disconnects_given_up_total[15m]))
+          > 0
         for: 1m
         labels:
           severity: ticket
       - alert: PosthornCommitsSlow
         annotations:
-          description: Each connect waits for a commit. The nodes' disks or the network
-            between them are slow.
+          description: Each new connection waits for a Raft commit. The nodes' disks or
+            the network between them are slow.
           runbook: docs/runbook.md#posthorncommitsslow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncommitsslow{{
+            end }}'
           summary: 1 % of commits in {{ or $labels.installation $labels.job }} take more
             than {{ $value | humanizeDuration }}
         expr: installation:posthorn_directory_commit_seconds:p99_5m > 0.25
@@ -330,6 +437,9 @@ spec:
           description: Posts through it to new connections are slow, because it must catch
             up first.
           runbook: docs/runbook.md#posthornreplicabehind
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornreplicabehind{{
+            end }}'
           summary: '{{ $labels.instance }} is {{ $value }} log entries behind'
         expr: posthorn_directory_lag_entries > 10000
         for: 5m
@@ -337,17 +447,25 @@ spec:
           severity: ticket
       - alert: PosthornReplicaStalled
         annotations:
-          description: Its copy of the directory did not keep up with the other nodes.
-            Its disk may hang.
+          description: Its copy of the connection directory did not keep up with the other
+            nodes. Its disk may hang.
           runbook: docs/runbook.md#posthornreplicastalled
-          summary: '{{ $labels.instance }} has stepped aside within the last 15 minutes'
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornreplicastalled{{
+            end }}'
+          summary: '{{ $labels.instance }} rejected new clients within the last 15 minutes,
+            because it fell behind the leader'
         expr: max_over_time(posthorn_replica_stalled[15m]) == 1
         labels:
           severity: ticket
       - alert: PosthornPostsSlow
         annotations:
-          description: Posts to connections of the called node are not affected.
+          description: A post is not affected if the backend calls the node that holds
+            the connection.
           runbook: docs/runbook.md#posthornpostsslow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpostsslow{{
+            end }}'
           summary: 1 % of posts between nodes of {{ or $labels.installation $labels.job
             }} take more than {{ $value | humanizeDuration }}
         expr: installation:posthorn_posts_forward_seconds:p99_5m > 0.25
@@ -356,9 +474,12 @@ spec:
           severity: ticket
       - alert: PosthornPublishesSlow
         annotations:
-          description: Nodes are overloaded or do not answer, or publishes wait for slow
+          description: Nodes are overloaded or do not respond, or publishes wait for slow
             clients.
           runbook: docs/runbook.md#posthornpublishesslow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpublishesslow{{
+            end }}'
           summary: 1 % of publishes in {{ or $labels.installation $labels.job }} take
             more than {{ $value | humanizeDuration }}
         expr: installation:posthorn_publish_seconds:p99_5m > 1
@@ -369,6 +490,9 @@ spec:
         annotations:
           description: These messages reach no client.
           runbook: docs/runbook.md#posthornpublishesmisdirected
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpublishesmisdirected{{
+            end }}'
           summary: Backends of {{ or $labels.installation $labels.job }} publish to a
             stage that does not exist
         expr: installation_outcome:posthorn_publishes:rate5m{outcome="unknown_stage"}
@@ -380,7 +504,11 @@ spec:
         annotations:
           description: They are lost if this node fails.
           runbook: docs/runbook.md#posthornhistoriesunprotected
-          summary: '{{ $value }} histories of {{ $labels.instance }} have no second copy'
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornhistoriesunprotected{{
+            end }}'
+          summary: '{{ $value }} message histories are stored only on {{ $labels.instance
+            }}'
         expr: posthorn_histories_unprotected > 0 and on (job, installation) count by (job,
           installation) (up{job="posthorn"}) > 1
         for: 5m
@@ -388,17 +516,23 @@ spec:
           severity: ticket
       - alert: PosthornHistoriesTrimmed
         annotations:
-          description: Clients that return may miss messages that their stage should still
-            keep.
+          description: Clients that reconnect may miss messages that their stage should
+            still keep.
           runbook: docs/runbook.md#posthornhistoriestrimmed
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornhistoriestrimmed{{
+            end }}'
           summary: '{{ $labels.instance }} shortens histories for lack of memory'
         expr: increase(posthorn_history_trims_total[15m]) > 0
         labels:
           severity: ticket
       - alert: PosthornHistoryGaps
         annotations:
-          description: They got the notice reset, and must load their state again.
+          description: They received a `reset` notice, and must reload their state.
           runbook: docs/runbook.md#posthornhistorygaps
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornhistorygaps{{
+            end }}'
           summary: 'Clients of {{ or $labels.installation $labels.job }} missed messages
             {{ $value | humanize }} times within 15 minutes: {{ $labels.cause }}'
         expr: sum by (job, installation, cause) (increase(posthorn_history_gaps_total[15m]))
@@ -410,6 +544,9 @@ spec:
           description: A node has the wrong certificate, cluster, generation or version,
             or someone else connects to the port for nodes.
           runbook: docs/runbook.md#posthornpeersrefused
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpeersrefused{{
+            end }}'
           summary: '{{ $labels.instance }} rejects other nodes: {{ $labels.cause }}'
         expr: sum by (job, installation, instance, cause) (increase(posthorn_peers_refused_total{cause!="failed_handshake"}[15m]))
           > 0 or sum by (job, installation, instance, cause) (increase(posthorn_peers_refused_total[5m])
@@ -422,8 +559,11 @@ spec:
           description: Clients are not affected, but the traffic takes one more hop and
             depends on the third node.
           runbook: docs/runbook.md#posthornlinkbroken
-          summary: '{{ $labels.instance }} hears {{ $value }} nodes only through a third
-            one'
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornlinkbroken{{
+            end }}'
+          summary: '{{ $labels.instance }} receives packets from {{ $value }} nodes only
+            through a third node'
         expr: posthorn_fabric_links_broken > 0
         for: 5m
         labels:
@@ -432,8 +572,11 @@ spec:
         annotations:
           description: They end if this node fails.
           runbook: docs/runbook.md#posthornconnectionsunprotected
-          summary: '{{ $value }} connections of {{ $labels.instance }} have no second
-            copy'
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornconnectionsunprotected{{
+            end }}'
+          summary: '{{ $value }} connections of {{ $labels.instance }} have no standby
+            copy on another node'
         expr: posthorn_connections_unprotected > 0
         for: 5m
         labels:
@@ -443,6 +586,9 @@ spec:
           description: Backends send more to some clients than these or their networks
             can receive.
           runbook: docs/runbook.md#posthornclientstooslow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornclientstooslow{{
+            end }}'
           summary: '{{ $value | humanizePercentage }} of posts in {{ or $labels.installation
             $labels.job }} are rejected because clients read too slowly'
         expr: sum by (job, installation) (installation_outcome:posthorn_posts:rate5m{outcome="too_slow"})
@@ -454,7 +600,10 @@ spec:
         annotations:
           description: If this continues, the node may run out of memory and be killed.
           runbook: docs/runbook.md#posthornoutboxeslarge
-          summary: Messages for slow clients use half of the memory of {{ $labels.instance
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornoutboxeslarge{{
+            end }}'
+          summary: Messages queued for slow clients use half of the memory of {{ $labels.instance
             }}
         expr: posthorn_outbox_bytes / on (job, installation, instance) process_resident_memory_bytes
           > 0.5
@@ -463,9 +612,12 @@ spec:
           severity: ticket
       - alert: PosthornFileDescriptorsShort
         annotations:
-          description: Each connection uses one. Clients are rejected when they have used
-            their share.
+          description: Each connection uses one. The node rejects new clients before it
+            runs out.
           runbook: docs/runbook.md#posthornfiledescriptorsshort
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornfiledescriptorsshort{{
+            end }}'
           summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its
             file descriptors'
         expr: process_open_fds{job="posthorn"} / process_max_fds{job="posthorn"} > 0.6
@@ -477,6 +629,9 @@ spec:
           description: The node serves its previous API definitions until the files are
             corrected.
           runbook: docs/runbook.md#posthornconfigurationrefused
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornconfigurationrefused{{
+            end }}'
           summary: The configuration of {{ $labels.instance }} is invalid
         expr: posthorn_config_invalid > 0
         labels:
@@ -485,6 +640,9 @@ spec:
         annotations:
           description: Clients and backends get different results at different nodes.
           runbook: docs/runbook.md#posthorndefinitionsdiffer
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndefinitionsdiffer{{
+            end }}'
           summary: The nodes of {{ or $labels.installation $labels.job }} serve different
             definitions{{ with $labels.api }} of {{ . }}{{ end }}
         expr: count by (job, installation, api) (count by (job, installation, api, digest)
@@ -497,8 +655,11 @@ spec:
           severity: ticket
       - alert: PosthornDeploymentUnserved
         annotations:
-          description: The stage answers 503 there.
+          description: That node responds to the stage's requests with status 503.
           runbook: docs/runbook.md#posthorndeploymentunserved
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndeploymentunserved{{
+            end }}'
           summary: A node of {{ or $labels.installation $labels.job }} cannot serve a
             deployed stage
         expr: max by (job, installation) (posthorn_deployment_problems{kind="unserved"})
@@ -510,7 +671,11 @@ spec:
         annotations:
           description: Its clients get 503 until it is deployed or restored.
           runbook: docs/runbook.md#posthorndeploymentmissing
-          summary: A granted API of {{ or $labels.installation $labels.job }} has no deployment
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndeploymentmissing{{
+            end }}'
+          summary: An API of {{ or $labels.installation $labels.job }} has a grant but
+            no deployment
         expr: max by (job, installation) (posthorn_deployment_problems{kind="missing"})
           > 0
         for: 15m
@@ -520,6 +685,9 @@ spec:
         annotations:
           description: The nodes reject the file, and keep serving the deployment.
           runbook: docs/runbook.md#posthorndeploymentconflict
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndeploymentconflict{{
+            end }}'
           summary: An API file of {{ or $labels.installation $labels.job }} has the ID
             of a deployed API
         expr: max by (job, installation) (posthorn_deployment_problems{kind="conflict"})
@@ -532,6 +700,9 @@ spec:
           description: The node uses the last valid content, but cannot serve the stage
             after a restart.
           runbook: docs/runbook.md#posthorndeploymentsecretinvalid
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndeploymentsecretinvalid{{
+            end }}'
           summary: A secret of a deployed API is invalid at {{ $labels.instance }}
         expr: posthorn_deployment_problems{kind="secret"} > 0
         for: 5m
@@ -539,8 +710,11 @@ spec:
           severity: ticket
       - alert: PosthornDeploymentExportFails
         annotations:
-          description: Its copy for a recovery is out of date.
+          description: Its backup of the deployments is out of date.
           runbook: docs/runbook.md#posthorndeploymentexportfails
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndeploymentexportfails{{
+            end }}'
           summary: '{{ $labels.instance }} cannot save its export of the deployments'
         expr: posthorn_deployment_problems{kind="export"} > 0
         for: 5m
@@ -550,6 +724,9 @@ spec:
         annotations:
           description: The node uses the previous one until it expires.
           runbook: docs/runbook.md#posthorncertificaterefused
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncertificaterefused{{
+            end }}'
           summary: A changed certificate or key of {{ $labels.instance }}, section {{
             $labels.section }}, is invalid
         expr: posthorn_certificate_invalid > 0
@@ -560,6 +737,9 @@ spec:
         annotations:
           description: It should have been renewed by now.
           runbook: docs/runbook.md#posthorncertificateexpires
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncertificateexpires{{
+            end }}'
           summary: A certificate of {{ $labels.instance }}, section {{ $labels.section
             }}, expires within two weeks
         expr: posthorn_certificate_expiry_timestamp_seconds - time() < 14 * 86400 and
@@ -570,6 +750,9 @@ spec:
         annotations:
           description: Then clients, backends or other nodes reject the node.
           runbook: docs/runbook.md#posthorncertificateexpiressoon
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncertificateexpiressoon{{
+            end }}'
           summary: A certificate of {{ $labels.instance }}, section {{ $labels.section
             }}, expires within two days, or has expired
         expr: posthorn_certificate_expiry_timestamp_seconds - time() < 2 * 86400
@@ -579,6 +762,9 @@ spec:
         annotations:
           description: Its standard error is blocked, too slow or closed.
           runbook: docs/runbook.md#posthornauditlogdropped
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornauditlogdropped{{
+            end }}'
           summary: '{{ $labels.instance }} drops lines of the audit log'
         expr: increase(posthorn_audit_log_lines_dropped_total[15m]) > 0
         labels:
@@ -587,6 +773,9 @@ spec:
         annotations:
           description: The file or pipe is too slow for them.
           runbook: docs/runbook.md#posthornaccesslogdropped
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornaccesslogdropped{{
+            end }}'
           summary: '{{ $labels.instance }} drops lines of access logs'
         expr: increase(posthorn_access_log_lines_dropped_total[15m]) > 0
         labels:
@@ -595,8 +784,10 @@ spec:
         annotations:
           description: The collector cannot be reached, rejects them, or is too slow.
           runbook: docs/runbook.md#posthornspansdropped
-          summary: '{{ $labels.instance }} has dropped parts of traces for a quarter of
-            an hour'
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornspansdropped{{
+            end }}'
+          summary: '{{ $labels.instance }} has been dropping spans for 15 minutes'
         expr: sum by (job, installation, instance) (increase(posthorn_spans_dropped_total[5m]))
           > 0
         for: 15m
@@ -606,9 +797,12 @@ spec:
       rules:
       - alert: PosthornBackendFails
         annotations:
-          description: The backend answers with a status of 500 or above, or gives no
-            usable answer.
+          description: The backend responds with a status of 500 or above, or gives no
+            usable response.
           runbook: docs/runbook.md#posthornbackendfails
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornbackendfails{{
+            end }}'
           summary: '{{ $value | humanizePercentage }} of calls for the route {{ $labels.route
             }} of {{ $labels.api }}/{{ $labels.stage }} fail'
         expr: (sum by (job, installation, api, stage, route) (increase(posthorn_api_integration_calls_total{outcome=~"status_5xx|failed"}[3m]))
@@ -616,12 +810,15 @@ spec:
           > 0.05
         for: 5m
         labels:
-          severity: page
+          severity: ticket
       - alert: PosthornBackendRejects
         annotations:
-          description: It answers with a status of 4xx. Its URL or the signing secret
-            may be wrong.
+          description: It responds with a 4xx status. Its URL or the signing secret may
+            be wrong.
           runbook: docs/runbook.md#posthornbackendrejects
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornbackendrejects{{
+            end }}'
           summary: The backend rejects {{ $value | humanizePercentage }} of calls for
             the route {{ $labels.route }} of {{ $labels.api }}/{{ $labels.stage }}
         expr: (sum by (job, installation, api, stage, route) (increase(posthorn_api_integration_calls_total{outcome="status_4xx",route!="$connect"}[3m]))
@@ -635,6 +832,9 @@ spec:
           description: Clients wait for their replies, and their later messages wait,
             too.
           runbook: docs/runbook.md#posthornbackendslow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornbackendslow{{
+            end }}'
           summary: 10 % of calls for the route {{ $labels.route }} of {{ $labels.api }}/{{
             $labels.stage }} take more than {{ $value | humanizeDuration }}
         expr: histogram_quantile(0.9, sum by (job, installation, api, stage, route, le)
@@ -649,6 +849,9 @@ spec:
           description: At one node or more. Expired tokens and revoked or blocked clients
             do not count.
           runbook: docs/runbook.md#posthornloginsrejected
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornloginsrejected{{
+            end }}'
           summary: 'Most new clients of {{ $labels.api }}/{{ $labels.stage }} are rejected:
             {{ $labels.outcome }}'
         expr: sum by (job, installation, api, stage, outcome) ( increase(posthorn_api_handshakes_total{outcome=~"invalid_credentials|origin|backend_rejected|authorizer_failed|stage_full"}[3m])
@@ -658,11 +861,14 @@ spec:
           > 0)
         for: 5m
         labels:
-          severity: page
+          severity: ticket
       - alert: PosthornCallsRejected
         annotations:
           description: Their messages reach no client.
           runbook: docs/runbook.md#posthorncallsrejected
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncallsrejected{{
+            end }}'
           summary: 'Backends of {{ or $labels.api $labels.installation $labels.job }}
             are rejected: {{ $labels.cause }}'
         expr: sum by (job, installation, api, cause) (increase(posthorn_api_calls_rejected_total[3m]))
@@ -675,6 +881,9 @@ spec:
           description: Their requests get Too Many Requests. One client may use up a limit
             for all.
           runbook: docs/runbook.md#posthornclientsthrottled
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornclientsthrottled{{
+            end }}'
           summary: Clients of {{ $labels.api }}/{{ $labels.stage }} exceed a rate limit
         expr: sum by (job, installation, api, stage) (increase(posthorn_api_messages_throttled_total[3m]))
           > 50 or sum by (job, installation, api, stage) (increase(posthorn_api_handshakes_total{outcome="throttled"}[3m]))
@@ -687,6 +896,9 @@ spec:
           description: All such clients together send {{ $value | humanize }} messages
             a second.
           runbook: docs/runbook.md#posthornclientfloods
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornclientfloods{{
+            end }}'
           summary: A client of {{ $labels.api }}/{{ $labels.stage }} sends more than 100
             messages a second
         expr: sum by (job, installation, api, stage) (rate(posthorn_api_flood_messages_total[3m]))
@@ -699,6 +911,9 @@ spec:
           description: Each member gets all of them, and other publishes of the API may
             have to wait.
           runbook: docs/runbook.md#posthorngrouphot
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})`
+            $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorngrouphot{{
+            end }}'
           summary: A group of {{ $labels.api }}/{{ $labels.stage }} gets more than 100
             messages a second
         expr: sum by (job, installation, api, stage) (rate(posthorn_api_hot_group_publishes_total[3m]))

@@ -1,7 +1,48 @@
 # `severity: page` needs someone now, `ticket` can wait until the morning. Each alert has an entry in
 # docs/runbook.md. The labels `job` and `installation` identify a cluster. A single cluster needs no `installation`.
 # Alerts on metrics that all programs export select the job `posthorn`.
+#
+# Every node serves the runbook. `runbook_url` links to a node of the alert's cluster, and prefers one that is up.
 groups:
+  # A stage that fails its clients pages once, whatever the cause. Alerts that name a cause are tickets.
+  - name: posthorn.stages
+    rules:
+      # A node counts a client once a minute for each outcome, however many requests it makes.
+      - record: stage_outcome:posthorn_api_clients:increase2m
+        expr: sum by (job, installation, api, stage, request, outcome) (increase(posthorn_api_clients_total[2m]))
+      - record: stage_outcome:posthorn_api_clients:share2m
+        expr: >-
+          stage_outcome:posthorn_api_clients:increase2m
+          / ignoring (outcome) group_left sum without (outcome) (stage_outcome:posthorn_api_clients:increase2m)
+      # For handshakes or for messages, one of these is true:
+      #
+      # 1. More than 10 % of the clients fail, and they are several. One client cannot stay above 3 for three minutes.
+      # 2. More than 10 % fail, and none is served. But a stage that delivers posts or publishes may expect no messages,
+      #    and a node of release 0.7 serves clients without counting them.
+      # 3. Less than 25 % are served, and the others are more than a few browser tabs with expired tokens.
+      #
+      # A client that repeats its handshake counts at every node, so the clients of handshakes must be at one node.
+      - alert: PosthornStageFails
+        expr: >-
+          group by (job, installation, api, stage) (
+          (stage_outcome:posthorn_api_clients:share2m{outcome="failed"} > 0.1 and on (job, installation, api, stage, request) (
+          stage_outcome:posthorn_api_clients:increase2m{request="message",outcome="failed"} > 3
+          or increase(posthorn_api_clients_total{request="handshake",outcome="failed"}[2m]) > 3))
+          or ((stage_outcome:posthorn_api_clients:share2m{outcome="failed"} > 0.1
+          and ignoring (outcome) stage_outcome:posthorn_api_clients:increase2m{outcome="served"} == 0)
+          unless (stage_outcome:posthorn_api_clients:increase2m{request="message"} and on (job, installation, api, stage) (
+          increase(posthorn_api_posts_total{outcome="ok"}[2m]) > 0 or increase(posthorn_api_publishes_total{outcome="ok"}[2m]) > 0))
+          unless on (job, installation, api, stage) (posthorn_api_client_connections unless ignoring (request, outcome) posthorn_api_clients_total))
+          or (stage_outcome:posthorn_api_clients:share2m{outcome="served"} < 0.25 and on (job, installation, api, stage, request) (
+          sum by (job, installation, api, stage, request) (increase(posthorn_api_clients_total{request="message",outcome!="served"}[5m])) > 50
+          or sum without (outcome) (increase(posthorn_api_clients_total{request="handshake",outcome!="served"}[5m])) > 50)))
+        for: 3m
+        labels: { severity: page }
+        annotations:
+          summary: 'Clients of {{ $labels.api }}/{{ $labels.stage }} cannot connect, or their messages fail'
+          description: 'Run `posthorn apis list {{ $labels.api }}` to see the latest deployment, and `posthorn failures --api-id {{ $labels.api }} --stage {{ $labels.stage }}` to see the cause.'
+          runbook: docs/runbook.md#posthornstagefails
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornstagefails{{ end }}'
   - name: posthorn.alerts
     rules:
       - alert: PosthornAllNodesDown
@@ -11,8 +52,9 @@ groups:
         labels: { severity: page }
         annotations:
           summary: 'No node of {{ or $labels.installation $labels.job }} can be scraped'
-          description: 'All nodes are down, or Prometheus cannot reach them or has no permission.'
+          description: 'All nodes are down, or Prometheus cannot reach them or has no permission. Run `posthorn health` on a node to find out which.'
           runbook: docs/runbook.md#posthornallnodesdown
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornallnodesdown{{ end }}'
       - alert: PosthornTargetsMissing
         expr: >-
           (group by (job, installation) (last_over_time(up{job="posthorn",installation!=""}[1d]))
@@ -22,8 +64,9 @@ groups:
         labels: { severity: page }
         annotations:
           summary: 'Prometheus finds no node of {{ or $labels.installation $labels.job }}'
-          description: 'The nodes were removed, or service discovery does not find them.'
+          description: 'The nodes were removed, or service discovery does not find them. Check the pods, and the scrape configuration of the job posthorn.'
           runbook: docs/runbook.md#posthorntargetsmissing
+          runbook_url: '{{ range printf `topk(1, last_over_time(up{job="posthorn",installation=%q}[1d]))` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorntargetsmissing{{ end }}'
       - alert: PosthornNoQuorum
         expr: >-
           max by (job, installation) (posthorn_ready) == 0
@@ -33,15 +76,18 @@ groups:
           summary: 'No node of {{ or $labels.installation $labels.job }} is ready'
           description: 'Clients cannot connect. The nodes are paused, and close their connections after cluster.pause_max_s.'
           runbook: docs/runbook.md#posthornnoquorum
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnoquorum{{ end }}'
+      # After a leader has handed over, the next scrape of its successor can be a minute away.
       - alert: PosthornNoLeader
         expr: >-
           sum by (job, installation) (posthorn_raft_is_leader) == 0
-        for: 30s
+        for: 90s
         labels: { severity: page }
         annotations:
           summary: '{{ or $labels.installation $labels.job }} has no Raft leader'
           description: 'No client can connect. An election takes about a second.'
           runbook: docs/runbook.md#posthornnoleader
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnoleader{{ end }}'
       - alert: PosthornPostsFail
         expr: >-
           sum by (job, installation) (installation_outcome:posthorn_posts:rate5m{outcome=~"unavailable|unknown|busy"}) / installation:posthorn_posts:rate5m > 0.01
@@ -51,6 +97,7 @@ groups:
           summary: '{{ $value | humanizePercentage }} of posts in {{ or $labels.installation $labels.job }} fail, or their outcome is unknown'
           description: 'Backends get UNAVAILABLE or DEADLINE_EXCEEDED.'
           runbook: docs/runbook.md#posthornpostsfail
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpostsfail{{ end }}'
       - alert: PosthornPublishesFail
         expr: >-
           sum by (job, installation) (installation_outcome:posthorn_publishes:rate5m{outcome=~"unavailable|unknown|busy"}) / installation:posthorn_publishes:rate5m > 0.01
@@ -60,6 +107,7 @@ groups:
           summary: '{{ $value | humanizePercentage }} of publishes in {{ or $labels.installation $labels.job }} fail, or their outcome is unknown'
           description: 'Backends get UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED.'
           runbook: docs/runbook.md#posthornpublishesfail
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpublishesfail{{ end }}'
       - alert: PosthornCellUnreachable
         expr: >-
           count by (job, installation, cell) (posthorn_cell_unreachable > 0 or posthorn_cell_absent > 0)
@@ -69,33 +117,39 @@ groups:
           summary: '{{ $value }} of the nodes of {{ or $labels.installation $labels.job }} cannot reach cell {{ $labels.cell }}'
           description: 'At these nodes, calls for the clients of that cell fail, and publishes skip it.'
           runbook: docs/runbook.md#posthorncellunreachable
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncellunreachable{{ end }}'
+      # The shorter window ends the alert before `for` does, if clients were rejected only during a restart.
       - alert: PosthornHandshakesFail
         expr: >-
-          sum by (job, installation) (installation_cause:posthorn_handshakes_refused:rate5m{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|overloaded|backend_failed|timed_out"}) / installation:posthorn_handshakes:rate5m > 0.05
+          sum by (job, installation) (installation_cause:posthorn_handshakes_refused:rate5m{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|overloaded|timed_out"}) / installation:posthorn_handshakes:rate5m > 0.05
+          and on (job, installation) increase(posthorn_handshakes_refused_total{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|overloaded|timed_out"}[2m]) > 0
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: '{{ $value | humanizePercentage }} of handshakes in {{ or $labels.installation $labels.job }} fail because of the nodes or backends'
+          summary: '{{ $value | humanizePercentage }} of handshakes in {{ or $labels.installation $labels.job }} fail because of the nodes'
           description: 'Nodes reject clients that sent a valid request.'
           runbook: docs/runbook.md#posthornhandshakesfail
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornhandshakesfail{{ end }}'
       - alert: PosthornApiFull
         expr: >-
           sum by (job, installation, instance) (increase(posthorn_api_connections_refused_total{cause="full"}[5m])) > 0
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: '{{ $labels.instance }} rejects backends: its API has no free connections'
+          summary: '{{ $labels.instance }} rejects backends: its API listener has no free connections'
           description: 'Authenticated callers use all of them. Others get 503 or UNAVAILABLE.'
           runbook: docs/runbook.md#posthornapifull
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornapifull{{ end }}'
       - alert: PosthornIntegrationsFail
         expr: >-
           sum by (job, installation) (installation_outcome:posthorn_integration_calls:rate5m{outcome!="answered"}) / installation:posthorn_integration_calls:rate5m > 0.05
         for: 10m
-        labels: { severity: page }
+        labels: { severity: ticket }
         annotations:
           summary: '{{ $value | humanizePercentage }} of calls to backends in {{ or $labels.installation $labels.job }} fail'
           description: 'Backends do not reply in time, cannot be reached, or have too many calls waiting.'
           runbook: docs/runbook.md#posthornintegrationsfail
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornintegrationsfail{{ end }}'
       - alert: PosthornNodeDown
         expr: >-
           up{job="posthorn"} == 0
@@ -105,6 +159,7 @@ groups:
           summary: '{{ $labels.instance }} cannot be scraped'
           description: 'The node is down, or Prometheus cannot reach it or has no permission.'
           runbook: docs/runbook.md#posthornnodedown
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnodedown{{ end }}'
       - alert: PosthornNodeNotReady
         expr: >-
           posthorn_ready == 0 unless posthorn_drain_phase > 0
@@ -114,14 +169,16 @@ groups:
           summary: '{{ $labels.instance }} is not ready'
           description: 'It runs, but is not part of a quorum. The cluster survives one such node of three, or two of five.'
           runbook: docs/runbook.md#posthornnodenotready
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnodenotready{{ end }}'
       - alert: PosthornNodePaused
         expr: >-
           posthorn_paused == 1 or increase(posthorn_pauses_total[15m]) > 0
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} is paused, or paused within the last 15 minutes'
-          description: 'Its lease ended. A paused node rejects new clients, and keeps its connections for cluster.pause_max_s.'
+          description: 'It lost contact with the leader. A paused node rejects new clients, and keeps its connections for cluster.pause_max_s.'
           runbook: docs/runbook.md#posthornnodepaused
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnodepaused{{ end }}'
       - alert: PosthornNodeOverloaded
         expr: >-
           avg_over_time(posthorn_overloaded[5m]) > 0.5
@@ -131,6 +188,7 @@ groups:
           summary: '{{ $labels.instance }} is overloaded {{ $value | humanizePercentage }} of the time'
           description: 'It slows or rejects publishers or new clients. Connected clients stay.'
           runbook: docs/runbook.md#posthornnodeoverloaded
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnodeoverloaded{{ end }}'
       - alert: PosthornMemoryShort
         expr: >-
           posthorn_memory_used_bytes / posthorn_memory_limit_bytes > 0.8
@@ -140,6 +198,7 @@ groups:
           summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit'
           description: 'Above edge.memory_percent_max, it rejects new clients. At the limit, it is killed.'
           runbook: docs/runbook.md#posthornmemoryshort
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornmemoryshort{{ end }}'
       # A prediction needs half an hour of samples.
       - alert: PosthornDiskFilling
         expr: >-
@@ -151,6 +210,7 @@ groups:
           summary: 'The disk of {{ $labels.instance }} is almost full, or will be within six hours'
           description: 'The node shuts down when less than node.disk_free_bytes_min is free.'
           runbook: docs/runbook.md#posthorndiskfilling
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndiskfilling{{ end }}'
       # The node exits within seconds, so its last sample counts.
       - alert: PosthornDiskLow
         expr: >-
@@ -160,6 +220,7 @@ groups:
           summary: '{{ $labels.instance }} has little free disk space'
           description: 'The node shuts down. If the others would lose the quorum, it continues until the disk is full.'
           runbook: docs/runbook.md#posthorndisklow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndisklow{{ end }}'
       - alert: PosthornNodeRestarts
         expr: >-
           changes(process_start_time_seconds{job="posthorn"}[1h]) > 2
@@ -168,6 +229,7 @@ groups:
           summary: '{{ $labels.instance }} was started {{ $value }} times within an hour'
           description: 'Each time, its clients lost their connections.'
           runbook: docs/runbook.md#posthornnoderestarts
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornnoderestarts{{ end }}'
       - alert: PosthornEvictions
         expr: >-
           sum by (job, installation) (increase(posthorn_evictions_total[15m])) > 0
@@ -176,6 +238,7 @@ groups:
           summary: 'A node of {{ or $labels.installation $labels.job }} did not respond and was evicted'
           description: 'It crashed, froze or was disconnected. Its clients lost their connections, and other nodes call their $disconnect.'
           runbook: docs/runbook.md#posthornevictions
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornevictions{{ end }}'
       # Each restart of a node explains one change, because a leader hands over before it stops.
       - alert: PosthornElections
         expr: >-
@@ -187,15 +250,19 @@ groups:
           summary: 'The leader of {{ or $labels.installation $labels.job }} changed {{ $value | humanize }} times within 15 minutes'
           description: 'The network between the nodes, their disks or their CPUs are sometimes too slow.'
           runbook: docs/runbook.md#posthornelections
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornelections{{ end }}'
+      # Nodes give a call up after ten minutes by default, so the age must be well below that.
       - alert: PosthornDisconnectsPending
         expr: >-
-          max by (job, installation) (posthorn_directory_orphans_oldest_seconds) > 600
+          max by (job, installation) (posthorn_directory_orphans_oldest_seconds) > 300
+          or sum by (job, installation) (increase(posthorn_disconnects_given_up_total[15m])) > 0
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: '$disconnect calls in {{ or $labels.installation $labels.job }} have been pending for {{ $value | humanizeDuration }}'
-          description: 'Backends still consider these clients connected. The calls are repeated for cluster.disconnect_retry_max_s.'
+          summary: '$disconnect calls in {{ or $labels.installation $labels.job }} have been pending for five minutes, or were given up'
+          description: 'Backends still consider these clients connected. Nodes retry a call for cluster.disconnect_retry_max_s.'
           runbook: docs/runbook.md#posthorndisconnectspending
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndisconnectspending{{ end }}'
       - alert: PosthornCommitsSlow
         expr: >-
           installation:posthorn_directory_commit_seconds:p99_5m > 0.25
@@ -203,8 +270,9 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: '1 % of commits in {{ or $labels.installation $labels.job }} take more than {{ $value | humanizeDuration }}'
-          description: 'Each connect waits for a commit. The nodes'' disks or the network between them are slow.'
+          description: 'Each new connection waits for a Raft commit. The nodes'' disks or the network between them are slow.'
           runbook: docs/runbook.md#posthorncommitsslow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncommitsslow{{ end }}'
       - alert: PosthornReplicaBehind
         expr: >-
           posthorn_directory_lag_entries > 10000
@@ -214,14 +282,16 @@ groups:
           summary: '{{ $labels.instance }} is {{ $value }} log entries behind'
           description: 'Posts through it to new connections are slow, because it must catch up first.'
           runbook: docs/runbook.md#posthornreplicabehind
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornreplicabehind{{ end }}'
       - alert: PosthornReplicaStalled
         expr: >-
           max_over_time(posthorn_replica_stalled[15m]) == 1
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $labels.instance }} has stepped aside within the last 15 minutes'
-          description: 'Its copy of the directory did not keep up with the other nodes. Its disk may hang.'
+          summary: '{{ $labels.instance }} rejected new clients within the last 15 minutes, because it fell behind the leader'
+          description: 'Its copy of the connection directory did not keep up with the other nodes. Its disk may hang.'
           runbook: docs/runbook.md#posthornreplicastalled
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornreplicastalled{{ end }}'
       - alert: PosthornPostsSlow
         expr: >-
           installation:posthorn_posts_forward_seconds:p99_5m > 0.25
@@ -229,8 +299,9 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: '1 % of posts between nodes of {{ or $labels.installation $labels.job }} take more than {{ $value | humanizeDuration }}'
-          description: 'Posts to connections of the called node are not affected.'
+          description: 'A post is not affected if the backend calls the node that holds the connection.'
           runbook: docs/runbook.md#posthornpostsslow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpostsslow{{ end }}'
       - alert: PosthornPublishesSlow
         expr: >-
           installation:posthorn_publish_seconds:p99_5m > 1
@@ -238,8 +309,9 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: '1 % of publishes in {{ or $labels.installation $labels.job }} take more than {{ $value | humanizeDuration }}'
-          description: 'Nodes are overloaded or do not answer, or publishes wait for slow clients.'
+          description: 'Nodes are overloaded or do not respond, or publishes wait for slow clients.'
           runbook: docs/runbook.md#posthornpublishesslow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpublishesslow{{ end }}'
       - alert: PosthornPublishesMisdirected
         expr: >-
           installation_outcome:posthorn_publishes:rate5m{outcome="unknown_stage"} > 0
@@ -249,6 +321,7 @@ groups:
           summary: 'Backends of {{ or $labels.installation $labels.job }} publish to a stage that does not exist'
           description: 'These messages reach no client.'
           runbook: docs/runbook.md#posthornpublishesmisdirected
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpublishesmisdirected{{ end }}'
       - alert: PosthornHistoriesUnprotected
         expr: >-
           posthorn_histories_unprotected > 0
@@ -256,17 +329,19 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $value }} histories of {{ $labels.instance }} have no second copy'
+          summary: '{{ $value }} message histories are stored only on {{ $labels.instance }}'
           description: 'They are lost if this node fails.'
           runbook: docs/runbook.md#posthornhistoriesunprotected
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornhistoriesunprotected{{ end }}'
       - alert: PosthornHistoriesTrimmed
         expr: >-
           increase(posthorn_history_trims_total[15m]) > 0
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} shortens histories for lack of memory'
-          description: 'Clients that return may miss messages that their stage should still keep.'
+          description: 'Clients that reconnect may miss messages that their stage should still keep.'
           runbook: docs/runbook.md#posthornhistoriestrimmed
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornhistoriestrimmed{{ end }}'
       - alert: PosthornHistoryGaps
         expr: >-
           sum by (job, installation, cause) (increase(posthorn_history_gaps_total[15m]))
@@ -274,8 +349,9 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: 'Clients of {{ or $labels.installation $labels.job }} missed messages {{ $value | humanize }} times within 15 minutes: {{ $labels.cause }}'
-          description: 'They got the notice reset, and must load their state again.'
+          description: 'They received a `reset` notice, and must reload their state.'
           runbook: docs/runbook.md#posthornhistorygaps
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornhistorygaps{{ end }}'
       # Some handshakes fail whenever a node is replaced. They count only if they go on.
       - alert: PosthornPeersRefused
         expr: >-
@@ -287,22 +363,25 @@ groups:
           summary: '{{ $labels.instance }} rejects other nodes: {{ $labels.cause }}'
           description: 'A node has the wrong certificate, cluster, generation or version, or someone else connects to the port for nodes.'
           runbook: docs/runbook.md#posthornpeersrefused
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornpeersrefused{{ end }}'
       - alert: PosthornLinkBroken
         expr: posthorn_fabric_links_broken > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $labels.instance }} hears {{ $value }} nodes only through a third one'
+          summary: '{{ $labels.instance }} receives packets from {{ $value }} nodes only through a third node'
           description: 'Clients are not affected, but the traffic takes one more hop and depends on the third node.'
           runbook: docs/runbook.md#posthornlinkbroken
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornlinkbroken{{ end }}'
       - alert: PosthornConnectionsUnprotected
         expr: posthorn_connections_unprotected > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $value }} connections of {{ $labels.instance }} have no second copy'
+          summary: '{{ $value }} connections of {{ $labels.instance }} have no standby copy on another node'
           description: 'They end if this node fails.'
           runbook: docs/runbook.md#posthornconnectionsunprotected
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornconnectionsunprotected{{ end }}'
       - alert: PosthornClientsTooSlow
         expr: >-
           sum by (job, installation) (installation_outcome:posthorn_posts:rate5m{outcome="too_slow"}) / installation:posthorn_posts:rate5m > 0.01
@@ -312,15 +391,17 @@ groups:
           summary: '{{ $value | humanizePercentage }} of posts in {{ or $labels.installation $labels.job }} are rejected because clients read too slowly'
           description: 'Backends send more to some clients than these or their networks can receive.'
           runbook: docs/runbook.md#posthornclientstooslow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornclientstooslow{{ end }}'
       - alert: PosthornOutboxesLarge
         expr: >-
           posthorn_outbox_bytes / on (job, installation, instance) process_resident_memory_bytes > 0.5
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: 'Messages for slow clients use half of the memory of {{ $labels.instance }}'
+          summary: 'Messages queued for slow clients use half of the memory of {{ $labels.instance }}'
           description: 'If this continues, the node may run out of memory and be killed.'
           runbook: docs/runbook.md#posthornoutboxeslarge
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornoutboxeslarge{{ end }}'
       - alert: PosthornFileDescriptorsShort
         expr: >-
           process_open_fds{job="posthorn"} / process_max_fds{job="posthorn"} > 0.6
@@ -328,8 +409,9 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors'
-          description: 'Each connection uses one. Clients are rejected when they have used their share.'
+          description: 'Each connection uses one. The node rejects new clients before it runs out.'
           runbook: docs/runbook.md#posthornfiledescriptorsshort
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornfiledescriptorsshort{{ end }}'
       - alert: PosthornConfigurationRefused
         expr: posthorn_config_invalid > 0
         labels: { severity: ticket }
@@ -337,6 +419,7 @@ groups:
           summary: 'The configuration of {{ $labels.instance }} is invalid'
           description: 'The node serves its previous API definitions until the files are corrected.'
           runbook: docs/runbook.md#posthornconfigurationrefused
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornconfigurationrefused{{ end }}'
       # An API differs, or some nodes lack it. If neither is the case, something else differs, such as the principals.
       - alert: PosthornDefinitionsDiffer
         expr: >-
@@ -350,22 +433,25 @@ groups:
           summary: 'The nodes of {{ or $labels.installation $labels.job }} serve different definitions{{ with $labels.api }} of {{ . }}{{ end }}'
           description: 'Clients and backends get different results at different nodes.'
           runbook: docs/runbook.md#posthorndefinitionsdiffer
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndefinitionsdiffer{{ end }}'
       - alert: PosthornDeploymentUnserved
         expr: max by (job, installation) (posthorn_deployment_problems{kind="unserved"}) > 0
         for: 2m
         labels: { severity: page }
         annotations:
           summary: 'A node of {{ or $labels.installation $labels.job }} cannot serve a deployed stage'
-          description: 'The stage answers 503 there.'
+          description: 'That node responds to the stage''s requests with status 503.'
           runbook: docs/runbook.md#posthorndeploymentunserved
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndeploymentunserved{{ end }}'
       - alert: PosthornDeploymentMissing
         expr: max by (job, installation) (posthorn_deployment_problems{kind="missing"}) > 0
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: 'A granted API of {{ or $labels.installation $labels.job }} has no deployment'
+          summary: 'An API of {{ or $labels.installation $labels.job }} has a grant but no deployment'
           description: 'Its clients get 503 until it is deployed or restored.'
           runbook: docs/runbook.md#posthorndeploymentmissing
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndeploymentmissing{{ end }}'
       - alert: PosthornDeploymentConflict
         expr: max by (job, installation) (posthorn_deployment_problems{kind="conflict"}) > 0
         for: 2m
@@ -374,6 +460,7 @@ groups:
           summary: 'An API file of {{ or $labels.installation $labels.job }} has the ID of a deployed API'
           description: 'The nodes reject the file, and keep serving the deployment.'
           runbook: docs/runbook.md#posthorndeploymentconflict
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndeploymentconflict{{ end }}'
       - alert: PosthornDeploymentSecretInvalid
         expr: posthorn_deployment_problems{kind="secret"} > 0
         for: 5m
@@ -382,14 +469,16 @@ groups:
           summary: 'A secret of a deployed API is invalid at {{ $labels.instance }}'
           description: 'The node uses the last valid content, but cannot serve the stage after a restart.'
           runbook: docs/runbook.md#posthorndeploymentsecretinvalid
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndeploymentsecretinvalid{{ end }}'
       - alert: PosthornDeploymentExportFails
         expr: posthorn_deployment_problems{kind="export"} > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} cannot save its export of the deployments'
-          description: 'Its copy for a recovery is out of date.'
+          description: 'Its backup of the deployments is out of date.'
           runbook: docs/runbook.md#posthorndeploymentexportfails
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndeploymentexportfails{{ end }}'
       - alert: PosthornCertificateRefused
         expr: posthorn_certificate_invalid > 0
         for: 2m
@@ -398,6 +487,7 @@ groups:
           summary: 'A changed certificate or key of {{ $labels.instance }}, section {{ $labels.section }}, is invalid'
           description: 'The node uses the previous one until it expires.'
           runbook: docs/runbook.md#posthorncertificaterefused
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncertificaterefused{{ end }}'
       - alert: PosthornCertificateExpires
         expr: >-
           posthorn_certificate_expiry_timestamp_seconds - time() < 14 * 86400
@@ -407,6 +497,7 @@ groups:
           summary: 'A certificate of {{ $labels.instance }}, section {{ $labels.section }}, expires within two weeks'
           description: 'It should have been renewed by now.'
           runbook: docs/runbook.md#posthorncertificateexpires
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncertificateexpires{{ end }}'
       - alert: PosthornCertificateExpiresSoon
         expr: >-
           posthorn_certificate_expiry_timestamp_seconds - time() < 2 * 86400
@@ -415,6 +506,7 @@ groups:
           summary: 'A certificate of {{ $labels.instance }}, section {{ $labels.section }}, expires within two days, or has expired'
           description: 'Then clients, backends or other nodes reject the node.'
           runbook: docs/runbook.md#posthorncertificateexpiressoon
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncertificateexpiressoon{{ end }}'
       - alert: PosthornAuditLogDropped
         expr: >-
           increase(posthorn_audit_log_lines_dropped_total[15m]) > 0
@@ -423,6 +515,7 @@ groups:
           summary: '{{ $labels.instance }} drops lines of the audit log'
           description: 'Its standard error is blocked, too slow or closed.'
           runbook: docs/runbook.md#posthornauditlogdropped
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornauditlogdropped{{ end }}'
       - alert: PosthornAccessLogDropped
         expr: >-
           increase(posthorn_access_log_lines_dropped_total[15m]) > 0
@@ -431,15 +524,17 @@ groups:
           summary: '{{ $labels.instance }} drops lines of access logs'
           description: 'The file or pipe is too slow for them.'
           runbook: docs/runbook.md#posthornaccesslogdropped
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornaccesslogdropped{{ end }}'
       - alert: PosthornSpansDropped
         expr: >-
           sum by (job, installation, instance) (increase(posthorn_spans_dropped_total[5m])) > 0
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $labels.instance }} has dropped parts of traces for a quarter of an hour'
+          summary: '{{ $labels.instance }} has been dropping spans for 15 minutes'
           description: 'The collector cannot be reached, rejects them, or is too slow.'
           runbook: docs/runbook.md#posthornspansdropped
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornspansdropped{{ end }}'
   # These alerts name an API. Their windows are shorter than `for`, so that a short outage, such as a backend's restart, fires none.
   - name: posthorn.applications
     rules:
@@ -448,11 +543,12 @@ groups:
           (sum by (job, installation, api, stage, route) (increase(posthorn_api_integration_calls_total{outcome=~"status_5xx|failed"}[3m])) > 2)
           / sum by (job, installation, api, stage, route) (increase(posthorn_api_integration_calls_total[3m])) > 0.05
         for: 5m
-        labels: { severity: page }
+        labels: { severity: ticket }
         annotations:
           summary: '{{ $value | humanizePercentage }} of calls for the route {{ $labels.route }} of {{ $labels.api }}/{{ $labels.stage }} fail'
-          description: 'The backend answers with a status of 500 or above, or gives no usable answer.'
+          description: 'The backend responds with a status of 500 or above, or gives no usable response.'
           runbook: docs/runbook.md#posthornbackendfails
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornbackendfails{{ end }}'
       - alert: PosthornBackendRejects
         expr: >-
           (sum by (job, installation, api, stage, route) (increase(posthorn_api_integration_calls_total{outcome="status_4xx",route!="$connect"}[3m])) > 10)
@@ -461,8 +557,9 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: 'The backend rejects {{ $value | humanizePercentage }} of calls for the route {{ $labels.route }} of {{ $labels.api }}/{{ $labels.stage }}'
-          description: 'It answers with a status of 4xx. Its URL or the signing secret may be wrong.'
+          description: 'It responds with a 4xx status. Its URL or the signing secret may be wrong.'
           runbook: docs/runbook.md#posthornbackendrejects
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornbackendrejects{{ end }}'
       - alert: PosthornBackendSlow
         expr: >-
           histogram_quantile(0.9, sum by (job, installation, api, stage, route, le) (rate(posthorn_api_integration_latency_seconds_bucket[3m]))) > 2.5
@@ -473,6 +570,7 @@ groups:
           summary: '10 % of calls for the route {{ $labels.route }} of {{ $labels.api }}/{{ $labels.stage }} take more than {{ $value | humanizeDuration }}'
           description: 'Clients wait for their replies, and their later messages wait, too.'
           runbook: docs/runbook.md#posthornbackendslow
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornbackendslow{{ end }}'
       # Each node is compared by itself, because only one may have a wrong key.
       - alert: PosthornLoginsRejected
         expr: >-
@@ -482,11 +580,12 @@ groups:
           or (sum by (job, installation, api, stage, outcome) (increase(posthorn_api_handshakes_total{outcome="no_credentials"}[3m])) > 100
           unless on (job, installation, api, stage) increase(posthorn_api_handshakes_total{outcome="accepted"}[3m]) > 0)
         for: 5m
-        labels: { severity: page }
+        labels: { severity: ticket }
         annotations:
           summary: 'Most new clients of {{ $labels.api }}/{{ $labels.stage }} are rejected: {{ $labels.outcome }}'
           description: 'At one node or more. Expired tokens and revoked or blocked clients do not count.'
           runbook: docs/runbook.md#posthornloginsrejected
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornloginsrejected{{ end }}'
       - alert: PosthornCallsRejected
         expr: >-
           sum by (job, installation, api, cause) (increase(posthorn_api_calls_rejected_total[3m])) > 2
@@ -497,6 +596,7 @@ groups:
           summary: 'Backends of {{ or $labels.api $labels.installation $labels.job }} are rejected: {{ $labels.cause }}'
           description: 'Their messages reach no client.'
           runbook: docs/runbook.md#posthorncallsrejected
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorncallsrejected{{ end }}'
       - alert: PosthornClientsThrottled
         expr: >-
           sum by (job, installation, api, stage) (increase(posthorn_api_messages_throttled_total[3m])) > 50
@@ -507,6 +607,7 @@ groups:
           summary: 'Clients of {{ $labels.api }}/{{ $labels.stage }} exceed a rate limit'
           description: 'Their requests get Too Many Requests. One client may use up a limit for all.'
           runbook: docs/runbook.md#posthornclientsthrottled
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornclientsthrottled{{ end }}'
       - alert: PosthornClientFloods
         expr: >-
           sum by (job, installation, api, stage) (rate(posthorn_api_flood_messages_total[3m])) > 50
@@ -516,6 +617,7 @@ groups:
           summary: 'A client of {{ $labels.api }}/{{ $labels.stage }} sends more than 100 messages a second'
           description: 'All such clients together send {{ $value | humanize }} messages a second.'
           runbook: docs/runbook.md#posthornclientfloods
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornclientfloods{{ end }}'
       - alert: PosthornGroupHot
         expr: >-
           sum by (job, installation, api, stage) (rate(posthorn_api_hot_group_publishes_total[3m])) > 50
@@ -525,3 +627,4 @@ groups:
           summary: 'A group of {{ $labels.api }}/{{ $labels.stage }} gets more than 100 messages a second'
           description: 'Each member gets all of them, and other publishes of the API may have to wait.'
           runbook: docs/runbook.md#posthorngrouphot
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorngrouphot{{ end }}'

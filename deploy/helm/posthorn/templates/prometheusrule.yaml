@@ -10,6 +10,16 @@ metadata:
 spec:
   groups:
     {{- range list "files/recording.yaml" "files/alerts.yaml" }}
-    {{- ($.Files.Get . | fromYaml).groups | toYaml | nindent 4 }}
+    {{- $groups := ($.Files.Get . | fromYaml).groups }}
+    {{- with $url := $.Values.prometheus.rules.runbookUrl }}
+    {{- range $groups }}
+    {{- range .rules }}
+    {{- if .alert }}
+    {{- $_ := set .annotations "runbook_url" (printf "%s#%s" $url (lower .alert)) }}
+    {{- end }}
+    {{- end }}
+    {{- end }}
+    {{- end }}
+    {{- $groups | toYaml | nindent 4 }}
     {{- end }}
 {{- end }}
