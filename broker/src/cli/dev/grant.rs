@@ -57,7 +57,7 @@ pub(super) fn describe(arguments: &DevArguments, api: SocketAddr, folder: &Path)
     } else if arguments.aws.is_given() {
         ", and Lambda functions"
     } else {
-        ". For Lambda functions, start with --handler FILE"
+        ". For Lambda functions, start with --handler FILE or --function"
     };
     let restart = match &arguments.data_dir {
         Some(_) => "Deployed APIs are kept for the next start with this --data-dir.",
