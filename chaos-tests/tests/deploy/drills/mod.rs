@@ -1,5 +1,6 @@
 //! Drills for operators: faults fire the shipped alerts in a real Prometheus, and the runbook's commands find their causes.
 
+mod outages;
 mod prometheus;
 mod traffic;
 
@@ -24,9 +25,11 @@ use tokio::net::TcpSocket;
 use tokio::process::Command;
 use tokio::sync::watch;
 
-use self::prometheus::{Prometheus, SPEED};
+use self::prometheus::Prometheus;
 use self::traffic::{PerSecond, Traffic, hub_url, visit};
 
+/// The drills in this file divide all durations in the rules by this.
+const SPEED: u64 = 10;
 const TOKEN: &str = "the operator's token";
 /// These alerts depend on the machine that runs the test.
 const OF_MACHINE: &str = "PosthornMemoryShort|PosthornDiskFilling";
@@ -135,7 +138,8 @@ impl Drill {
         let mut cluster = Cluster::of(3).apis(apis).settings(principals).steady().prepare();
         (0..3).for_each(|node| cluster.fix_ports(node));
         cluster.bring_up(0..3).await;
-        let prometheus = Prometheus::start(&cluster).await;
+        let targets = [0, 1, 2].map(|node| cluster.node(node).at("admin"));
+        let prometheus = Prometheus::start(cluster.folder(), &targets, SPEED).await;
         Drill {
             traffic: Traffic::default(),
             prometheus,

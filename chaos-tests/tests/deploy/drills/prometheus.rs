@@ -1,17 +1,16 @@
-//! A real Prometheus that scrapes a cluster, with the shipped rules at a higher speed.
+//! A real Prometheus that scrapes a cluster, with the shipped rules as they are or at a higher speed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
-use posthorn_chaos::cluster::{Cluster, http_get};
-use posthorn_chaos::{eventually, tools};
+use posthorn_chaos::cluster::http_get;
+use posthorn_chaos::{PATIENCE, tools};
 use serde_json::{Value, json};
 use tokio::process::Child;
 
-/// All durations in the rules, and the usual scrape interval of 15 s, are divided by this.
-pub const SPEED: u64 = 10;
 /// The cluster has its own address, so the port is free.
 const PORT: u16 = 19_090;
 
@@ -22,37 +21,57 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Returns when it has scraped all nodes.
-    pub async fn start(cluster: &Cluster) -> Prometheus {
-        let folder = cluster.folder();
+    /// Returns when it has scraped all targets. All durations in the rules, and the usual scrape
+    /// interval of 15 s, are divided by `speed`.
+    pub async fn start(folder: &Path, targets: &[SocketAddr], speed: u64) -> Prometheus {
         let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/prometheus");
         let rule_files = ["recording.yaml", "alerts.yaml"];
         for file in rule_files {
             let rules = std::fs::read_to_string(shipped.join(file)).unwrap();
-            std::fs::write(folder.join(file), sped_up(&rules)).unwrap();
+            let rules = if speed == 1 { rules } else { sped_up(&rules, speed) };
+            std::fs::write(folder.join(file), rules).unwrap();
         }
-        let targets: Vec<_> =
-            (0..cluster.len()).map(|node| cluster.node(node).at("admin")).collect();
-        let interval = format!("{}ms", 15_000 / SPEED);
+        let interval = format!("{}ms", 15_000 / speed);
         let config = json!({
             "global": { "scrape_interval": interval, "evaluation_interval": interval },
             "rule_files": rule_files,
             "scrape_configs": [{ "job_name": "posthorn", "static_configs": [{ "targets": targets }] }],
         });
         std::fs::write(folder.join("prometheus.yml"), config.to_string()).unwrap();
-        let address = SocketAddr::new(cluster.ip(0), PORT);
+        let address = SocketAddr::new(targets[0].ip(), PORT);
         let mut command = tools::installed("prometheus");
         command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=prometheus"]);
         command.arg(format!("--web.listen-address={address}")).current_dir(folder);
         command.stderr(File::create(folder.join("prometheus.log")).unwrap()).kill_on_drop(true);
         let prometheus = Prometheus { address, _process: command.spawn().unwrap() };
-        prometheus.await_result(&format!("count(posthorn_ready) == {}", cluster.len())).await;
+        prometheus.await_result(&format!("count(posthorn_ready) == {}", targets.len())).await;
         prometheus
     }
 
     /// Waits until a query has a result.
     pub async fn await_result(&self, query: &str) {
-        eventually(query, async || self.query(query).await.filter(|all| !all.is_empty())).await;
+        self.await_result_within(query, PATIENCE).await;
+    }
+
+    pub async fn await_result_within(&self, query: &str, patience: Duration) {
+        let began = Instant::now();
+        while self.query(query).await.is_none_or(|all| all.is_empty()) {
+            assert!(
+                began.elapsed() < patience,
+                "no result for {query}: {:#?}",
+                self.alerts("").await
+            );
+            tokio::time::sleep(patience / 300).await;
+        }
+    }
+
+    /// The firing alerts with the severity `page`, with their labels and annotations.
+    pub async fn pages(&self) -> Vec<Value> {
+        let (_, body) = http_get(&format!("http://{}/api/v1/alerts", self.address)).await.unwrap();
+        let answer: Value = serde_json::from_str(&body).unwrap();
+        let mut alerts = answer["data"]["alerts"].as_array().unwrap().clone();
+        alerts.retain(|alert| alert["state"] == "firing" && alert["labels"]["severity"] == "page");
+        alerts
     }
 
     /// The alerts that have matched the labels at any time: the name, and the labels that say what is wrong.
@@ -77,17 +96,17 @@ impl Prometheus {
 }
 
 /// Shortens all ranges, offsets and waiting times.
-fn sped_up(rules: &str) -> String {
+fn sped_up(rules: &str, speed: u64) -> String {
     ["[", "offset ", "for: "].into_iter().fold(rules.to_owned(), |rules, marker| {
         let parts = rules
             .split(marker)
-            .map(|part| with_shorter_start(part).unwrap_or_else(|| part.to_owned()));
+            .map(|part| with_shorter_start(part, speed).unwrap_or_else(|| part.to_owned()));
         parts.collect::<Vec<_>>().join(marker)
     })
 }
 
 /// None unless the text begins with a duration.
-fn with_shorter_start(text: &str) -> Option<String> {
+fn with_shorter_start(text: &str, speed: u64) -> Option<String> {
     let (number, rest) = text.split_at(text.find(|letter: char| !letter.is_ascii_digit())?);
     let number: u64 = number.parse().ok()?;
     let unit_s = match rest.chars().next()? {
@@ -97,5 +116,5 @@ fn with_shorter_start(text: &str) -> Option<String> {
         'd' => 86_400,
         other => panic!("unknown unit `{other}`"),
     };
-    Some(format!("{}ms{}", number * unit_s * 1000 / SPEED, &rest[1..]))
+    Some(format!("{}ms{}", number * unit_s * 1000 / speed, &rest[1..]))
 }
