@@ -159,7 +159,7 @@ where
         biased;
         authorized = edge.gateway.handshakes.authorize(&stage, &info, &mut parts, hub.as_deref()) => authorized,
         () = left(&mut stream, &mut early) => {
-            edge.gateway.metrics().edge.refused.at(Refused::ClientLeft).increment(1);
+            on_left_unauthorized(edge, &stage, &info, started_at);
             return None;
         }
     };
@@ -192,6 +192,11 @@ where
         span,
     };
     Some(Accepted::New(Box::new(opening)))
+}
+
+fn on_left_unauthorized(edge: &Edge, stage: &Stage, info: &ConnectionInfo, started_at: Instant) {
+    edge.gateway.metrics().edge.refused.at(Refused::ClientLeft).increment(1);
+    stage.on_abandoned(info, started_at.elapsed(), Some(FailureReason::Authorizer));
 }
 
 /// Applies the listener's limits to a client whose request was read, and shows it to operators.
@@ -307,7 +312,9 @@ async fn admit(
     if load.is_behind() && !Box::pin(load.catches_up()).await {
         return Err((Refused::Overloaded, edge.admission.too_many(Refused::Overloaded)));
     }
+    let newcomer = Newcomer { ip: client.ip, user_agent: user_agent_of(head) };
     let admitted = match edge.gateway.handshakes.admit(
+        newcomer,
         &head.host,
         &head.path,
         hub,
@@ -332,7 +339,6 @@ async fn admit(
     }
     permits.stage = admitted.stage.connections.enter(admitted.stage.connections_max);
     if permits.stage.is_none() {
-        let newcomer = Newcomer { ip: client.ip, user_agent: user_agent_of(head) };
         admitted.stage.metrics.on_handshake(newcomer, HandshakeOutcome::StageFull);
         return Err((Refused::TooManyOfStage, edge.admission.too_many(Refused::TooManyOfStage)));
     }
@@ -455,6 +461,7 @@ where
                 // This frees the client's permits, even if a request to the backend is still in
                 // progress.
                 self.client = None;
+                self.stage.on_abandoned(&self.guard.handle.info, now - self.started_at, None);
                 self.guard.machine.on_ended(now, CloseCause::Lost);
             }
         }
@@ -498,14 +505,16 @@ where
             }
         };
         self.guard.gateway.metrics().edge.refused.at(label).increment(1);
-        let outcome = match label {
-            Refused::ByBackend if status < 500 => HandshakeOutcome::BackendRejected,
-            Refused::ByBackend | Refused::BackendFailed => HandshakeOutcome::BackendFailed,
-            Refused::Revoked => HandshakeOutcome::Revoked,
-            Refused::Blocked => HandshakeOutcome::Blocked,
-            _ => HandshakeOutcome::Unavailable,
-        };
-        self.stage.metrics.on_handshake(Newcomer::from(&self.guard.handle.info), outcome);
+        let metrics = &self.stage.metrics;
+        let client = Newcomer::from(&self.guard.handle.info);
+        let count = |outcome| metrics.on_handshake(client, outcome);
+        match label {
+            Refused::ByBackend if status < 500 => metrics.on_backend_rejected(client, status),
+            Refused::ByBackend | Refused::BackendFailed => count(HandshakeOutcome::BackendFailed),
+            Refused::Revoked => count(HandshakeOutcome::Revoked),
+            Refused::Blocked => count(HandshakeOutcome::Blocked),
+            _ => count(HandshakeOutcome::Unavailable),
+        }
         // Once the client has read the response, no message for it is accepted.
         self.guard.shut();
         adapt(self.events.as_ref(), reply).send(stream).await;

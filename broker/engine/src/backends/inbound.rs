@@ -74,6 +74,8 @@ impl Inbound {
         if message.kind == MessageKind::Binary
             && stage.is_some_and(|stage| stage.binary_messages == BinaryMessages::Refuse)
         {
+            let clients = &handle.attachment.metrics.clients;
+            clients.on_message(handle.info.connection, ClientOutcome::Failed);
             show_received(handle, message, None);
             self.dropped.report(stage, &handle.info, "", DropCause::Binary);
             handle.close(CloseCause::BinaryRefused);

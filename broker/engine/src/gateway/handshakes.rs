@@ -18,6 +18,7 @@ use posthorn_routing::auth::hubs::{HubClient, HubRequest};
 use posthorn_routing::auth::refusal::{Refusal, Rejection};
 use posthorn_routing::stages::wrong_address::WrongAddress;
 use posthorn_routing::stages::{Stage, request_record};
+use posthorn_runtime::telemetry::Newcomer;
 use posthorn_session::profile::ConnectOptions;
 use posthorn_types::connection::Verdict;
 use posthorn_types::connection_info::{ConnectionInfo, TAGS};
@@ -118,10 +119,17 @@ impl Handshakes {
     }
 
     /// Decides whether this node takes new clients of the handshake's stage.
-    pub fn admit(&self, host: &str, path: &str, hub: Option<&str>, is_sse: bool) -> Admission {
+    pub fn admit(
+        &self,
+        client: Newcomer<'_>,
+        host: &str,
+        path: &str,
+        hub: Option<&str>,
+        is_sse: bool,
+    ) -> Admission {
         let Some(stage) = self.find_stage(host, path, hub, is_sse) else {
             let stages = self.stages.load_full();
-            WrongAddress::new(&stages, host, path, hub).record_client(is_sse);
+            WrongAddress::new(&stages, host, path, hub).record_client(client, is_sse);
             // The client should try another node.
             let is_missing = self.may_lack_stage(host, path, hub);
             return if is_missing { Admission::NotReady } else { Admission::UnknownStage };

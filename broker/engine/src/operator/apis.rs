@@ -212,6 +212,8 @@ impl Stage<'_> {
         ];
         let clients = kinds.into_iter().filter(|(kind, _)| self.settings.accepts(*kind));
         let nodes = counts.of_stage(&self.api.id, self.name);
+        let are_partial = counts.nodes_without_stages.len() > counts.silent_nodes.len();
+        let reports = health::Reports { nodes, are_partial };
         let unrouted = counts.of_route([&self.api.id, self.name, ""]);
         StageSummary {
             name: self.name.to_owned(),
@@ -220,8 +222,8 @@ impl Stage<'_> {
             authorizers: self.authorizers(),
             routes: self.routes(counts),
             connections: nodes.iter().map(|node| node.connections).sum(),
-            handshakes: Some(health::of_handshakes(nodes)),
-            messages: Some(health::of_messages(nodes)),
+            handshakes: Some(health::of_handshakes(reports)),
+            messages: Some(health::of_messages(reports)),
             unrouted_messages: unrouted.map_or(0, |count| count.requests),
         }
     }

@@ -8,19 +8,28 @@ const SEVERAL_FAILED: u64 = 8;
 /// A few forgotten browser tabs with expired tokens stay below this in five minutes.
 const MANY_UNSERVED: u64 = 51;
 
+/// The counts of one stage.
+#[derive(Clone, Copy)]
+pub(super) struct Reports<'a> {
+    pub(super) nodes: &'a [StageCount],
+    /// Whether a node of release 0.7.0 may serve clients without counting them.
+    pub(super) are_partial: bool,
+}
+
 /// One client's handshakes can reach every node. So a single node must have seen several clients.
-pub(super) fn of_handshakes(nodes: &[StageCount]) -> ClientHealth {
+pub(super) fn of_handshakes(Reports { nodes, are_partial }: Reports<'_>) -> ClientHealth {
     let counts = || nodes.iter().filter_map(|node| node.handshakes);
     let total = sum(counts());
-    let is_failing = is_dead(total) || counts().any(|own| is_widespread(total, own));
+    let is_failing =
+        is_dead(total) && !are_partial || counts().any(|own| is_widespread(total, own));
     health(total, is_failing)
 }
 
 /// The clients of a stage that delivers posts may have no reason to send anything.
-pub(super) fn of_messages(nodes: &[StageCount]) -> ClientHealth {
+pub(super) fn of_messages(Reports { nodes, are_partial }: Reports<'_>) -> ClientHealth {
     let total = sum(nodes.iter().filter_map(|node| node.messages));
-    let has_deliveries = nodes.iter().any(|node| node.has_deliveries);
-    health(total, is_dead(total) && !has_deliveries || is_widespread(total, total))
+    let may_work = are_partial || nodes.iter().any(|node| node.has_deliveries);
+    health(total, is_dead(total) && !may_work || is_widespread(total, total))
 }
 
 fn sum(counts: impl Iterator<Item = ClientCounts>) -> ClientCounts {
@@ -35,9 +44,9 @@ fn sum(counts: impl Iterator<Item = ClientCounts>) -> ClientCounts {
     total
 }
 
-/// Without any success, one client is enough.
+/// Without any success, one client is enough, but not one mistake. The alert waits for more by itself.
 fn is_dead(total: ClientCounts) -> bool {
-    total.served == 0 && has_failures(total)
+    total.served == 0 && has_failures(total) && total.failed_in_five_minutes > 1
 }
 
 fn has_failures(ClientCounts { served, rejected, failed, .. }: ClientCounts) -> bool {
@@ -73,6 +82,19 @@ mod tests {
         StageCount { handshakes: counts, messages: counts, ..StageCount::default() }
     }
 
+    fn all(nodes: &[StageCount]) -> Reports<'_> {
+        Reports { nodes, are_partial: false }
+    }
+
+    #[test]
+    fn neither_a_single_failure_nor_one_client_beside_old_nodes_fails_a_stage() {
+        let once = ClientCounts { failed: 1, failed_in_five_minutes: 1, ..ClientCounts::default() };
+        let nodes = [StageCount { handshakes: Some(once), ..StageCount::default() }];
+        assert!(!of_handshakes(all(&nodes)).is_failing);
+        let partial = Reports { nodes: &[node([0, 0, 1])], are_partial: true };
+        assert!(!of_handshakes(partial).is_failing && !of_messages(partial).is_failing);
+    }
+
     #[test]
     fn a_stage_fails_if_several_clients_suffer_or_nothing_works() {
         for (clients, is_failing) in [
@@ -88,21 +110,21 @@ mod tests {
             ([100, 301, 0], true),
         ] {
             let nodes = [node(clients)];
-            assert_eq!(of_handshakes(&nodes).is_failing, is_failing, "{clients:?}");
-            assert_eq!(of_messages(&nodes).is_failing, is_failing, "{clients:?}");
+            assert_eq!(of_handshakes(all(&nodes)).is_failing, is_failing, "{clients:?}");
+            assert_eq!(of_messages(all(&nodes)).is_failing, is_failing, "{clients:?}");
         }
     }
 
     #[test]
     fn one_client_can_fail_its_handshakes_at_all_nodes_but_not_its_messages() {
         let nodes = [node([1, 0, 1]), node([1, 0, 1]), node([1, 0, 1])];
-        assert!(!of_handshakes(&nodes).is_failing);
-        assert!(of_messages(&nodes).is_failing);
+        assert!(!of_handshakes(all(&nodes)).is_failing);
+        assert!(of_messages(all(&nodes)).is_failing);
     }
 
     #[test]
     fn one_clients_nonsense_does_not_fail_a_stage_that_only_delivers_posts() {
         let nodes = [node([0, 0, 1]), StageCount { has_deliveries: true, ..node([0, 0, 0]) }];
-        assert!(!of_messages(&nodes).is_failing);
+        assert!(!of_messages(all(&nodes)).is_failing);
     }
 }

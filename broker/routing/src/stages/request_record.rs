@@ -362,11 +362,13 @@ impl Called<'_> {
 
     /// `status` is what the client received.
     fn outcome(&self, status: u16) -> ClientOutcome {
-        match self.ignored_status.or(self.status).filter(|_| self.error.is_none()) {
-            None | Some(429 | 500..) => ClientOutcome::Failed,
-            Some(400..) => ClientOutcome::Rejected,
-            Some(_) if status >= 400 => ClientOutcome::Failed,
-            Some(_) => ClientOutcome::Served,
+        match (self.status.filter(|_| self.error.is_none()), self.ignored_status) {
+            // The client is already connected, so 401 is about the node's signature.
+            (None | Some(401), _) | (_, Some(429 | 500..)) => ClientOutcome::Failed,
+            (_, Some(400..)) => ClientOutcome::Rejected,
+            (Some(answered @ 400..), _) => ClientOutcome::of_backend(answered),
+            _ if status >= 400 => ClientOutcome::Failed,
+            _ => ClientOutcome::Served,
         }
     }
 
@@ -464,6 +466,24 @@ impl Stage {
     pub fn warn(&self, info: &ConnectionInfo, kind: &str, warning: &str) {
         self.metrics.warnings.increment(1);
         self.on_rejected(info, kind, FailureReason::Warning, warning);
+    }
+
+    /// A client has given up its handshake. `waited_for` is the reason to list, unless a call that goes on will list its own.
+    pub fn on_abandoned(
+        &self,
+        info: &ConnectionInfo,
+        waited: Duration,
+        waited_for: Option<FailureReason>,
+    ) {
+        if waited <= SLOW {
+            return;
+        }
+        self.metrics.clients.on_handshake(info.into(), ClientOutcome::Failed);
+        if let Some(reason) = waited_for {
+            let error =
+                format!("the client left after {} ms without an answer", waited.as_millis());
+            self.on_failure(Some(RouteKey::CONNECT), reason, &error);
+        }
     }
 
     /// Logs a call of the `@connections` API. `info` describes the caller.

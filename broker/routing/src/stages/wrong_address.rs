@@ -8,6 +8,7 @@ use posthorn_api_gateway::address::Target;
 use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason, excerpt};
 use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::clock;
+use posthorn_runtime::telemetry::{ClientOutcome, Newcomer};
 use posthorn_types::spelling::is_near;
 
 use crate::stages::{Stage, Stages};
@@ -34,7 +35,7 @@ impl<'a> WrongAddress<'a> {
     }
 
     /// The client itself learns nothing about the stages.
-    pub fn record_client(&self, is_sse: bool) {
+    pub fn record_client(&self, client: Newcomer<'_>, is_sse: bool) {
         let reached = match self.hub {
             Some(hub) => self.stages.hub(hub),
             None => match self.stages.resolve(self.host, self.path) {
@@ -49,6 +50,10 @@ impl<'a> WrongAddress<'a> {
             (Some(_), None, false) => "the `clients` of the stage lack `plain`",
             (None, ..) => self.cause(),
         };
+        // A request without an upgrade may be a health check.
+        if let Some(stage) = reached.filter(|_| !is_sse) {
+            stage.metrics.clients.on_handshake(client, ClientOutcome::Failed);
+        }
         let likely = reached.map_or_else(|| self.likely(|_| true), |stage| vec![stage]);
         // Without an upgrade, it is more likely a crawler than a client.
         if matches!(likely.len(), 0 | LIKELY_MAX) && !is_sse {

@@ -195,7 +195,7 @@ fn describe_outcomes(registry: &mut Registry, stage: &[LabelValues], route: &[La
         and(&requests, ("outcome", Values::of::<ClientOutcome>())),
         "Clients by the outcome of their requests. A node counts a client at most once a minute for \
          each outcome. `rejected`: a refusal that is normal in small numbers, such as for an expired or \
-         missing token, an authorizer's denial, or a backend's 4xx. `failed`: any other error, or a \
+         missing token, an authorizer's denial, or most 4xx statuses of a backend. `failed`: any other error, or a \
          function's `statusCode` of 500 or above. For unsuccessful handshakes, a client is an address \
          and a `User-Agent`.",
     );
@@ -294,6 +294,12 @@ impl StageMetrics {
         if let Some(outcome) = outcome.for_client() {
             self.clients.on_handshake(client, outcome);
         }
+    }
+
+    /// `$connect` has responded with a status below 500.
+    pub fn on_backend_rejected(&self, client: Newcomer<'_>, status: u16) {
+        self.handshakes.at(HandshakeOutcome::BackendRejected).increment(1);
+        self.clients.on_handshake(client, ClientOutcome::of_backend(status));
     }
 
     /// An authorizer's function has denied a handshake. Its reason is unknown, and may be an expired token.

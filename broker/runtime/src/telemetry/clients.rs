@@ -53,6 +53,17 @@ struct CountedClients {
     bits: [AtomicU64; WORDS],
 }
 
+impl ClientOutcome {
+    /// For an error status of an HTTP backend. A wrong path or an overloaded backend is no decision about the client.
+    pub fn of_backend(status: u16) -> ClientOutcome {
+        match status {
+            404 | 405 | 408 | 429 => ClientOutcome::Failed,
+            400..500 => ClientOutcome::Rejected,
+            _ => ClientOutcome::Failed,
+        }
+    }
+}
+
 impl ClientCounters {
     pub(super) fn new(
         names: [&str; 2],
@@ -63,7 +74,7 @@ impl ClientCounters {
     }
 
     /// Each accepted handshake is a new client.
-    pub(super) fn on_handshake(&self, client: Newcomer<'_>, outcome: ClientOutcome) {
+    pub fn on_handshake(&self, client: Newcomer<'_>, outcome: ClientOutcome) {
         let key = (self.stage, client, outcome as u8);
         if outcome == ClientOutcome::Served || COUNTED.insert(key, epoch_ms()) {
             self.handshakes.at(outcome).increment(1);

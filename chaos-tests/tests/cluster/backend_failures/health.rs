@@ -1,17 +1,77 @@
 //! A stage's health and traffic, as the console reads them.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
 use posthorn_chaos::backend::backend_api;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::server::{Reply, Server};
 use posthorn_proto::v1::{GetTrafficRequest, ListApisRequest, StageSummary, TrafficPoint};
+use tokio_tungstenite::tungstenite::Message;
 use tonic::Code;
 
-use super::with_aws;
+use super::{hang, url_of, with_aws};
 
 const FAILED: &str =
     r#"posthorn_api_clients_total{api="dev",stage="dev",request="message",outcome="failed"}"#;
+
+/// Each API is broken in another way.
+const BROKEN: &str = "
+apis:
+  slow-connect:
+    routes: { $connect: { target: integrations/a } }
+    integrations: { a: { integration_type: HTTP_EVENT, integration_uri: '{url}/hang' } }
+    stages: { dev: {} }
+  slow-login:
+    routes: { $connect: { authorization_type: CUSTOM, authorizer_id: a } }
+    authorizers: { a: { authorizer_type: REQUEST, authorizer_uri: '{url}/hang' } }
+    stages: { dev: {} }
+  lost-connect:
+    routes: { $connect: { target: integrations/a } }
+    integrations: { a: { integration_type: HTTP_EVENT, integration_uri: '{url}/lost' } }
+    stages: { dev: {} }
+  events-only:
+    routes: { $default: { target: integrations/a } }
+    integrations: { a: { integration_type: MOCK } }
+    stages: { dev: { clients: [sse] } }
+  lost-messages:
+    routes: { $default: { target: integrations/a } }
+    integrations: { a: { integration_type: HTTP_EVENT, integration_uri: '{url}/lost' } }
+    stages: { dev: {} }
+  text-only:
+    routes: { $default: { target: integrations/a } }
+    integrations: { a: { integration_type: MOCK } }
+    stages: { dev: { binary_messages: refuse } }
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_count_as_failed_if_they_give_up_or_reach_no_handler() {
+    let backend = Server::start(|request| {
+        if request.target.ends_with("hang") { hang() } else { Reply::new(404, "", "") }
+    })
+    .await;
+    let cluster = Cluster::of(1).apis(BROKEN.replace("{url}", &backend.url())).start().await;
+    let await_failure = async |api: &str, request: &str| {
+        let series = FAILED.replace("message", request).replacen("dev", api, 1);
+        cluster.await_metric(0, &series, 1.0).await;
+    };
+    join_all(["slow-connect", "slow-login", "lost-connect", "events-only"].map(async |api| {
+        let url = url_of(&cluster, api);
+        let opened = tokio::time::timeout(Duration::from_secs(5), Client::connect(&url)).await;
+        assert!(!matches!(opened, Ok(Ok(_))), "{api}");
+        await_failure(api, "handshake").await;
+    }))
+    .await;
+    for (api, message) in
+        [("lost-messages", Message::text("{}")), ("text-only", Message::binary(vec![1]))]
+    {
+        let mut client = Client::connect(&url_of(&cluster, api)).await.unwrap();
+        client.send_message(message).await;
+        await_failure(api, "message").await;
+    }
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_functions_status_500_fails_the_stage_only_if_several_clients_get_it() {
@@ -20,7 +80,7 @@ async fn a_functions_status_500_fails_the_stage_only_if_several_clients_get_it()
         Reply::new(200, "", format!(r#"{{"statusCode":{status},"body":"done"}}"#))
     })
     .await;
-    let api = backend_api(&lambda.url()).replace("HTTP_EVENT", "AWS_PROXY");
+    let api = backend_api("chat").replace("HTTP_EVENT", "AWS_PROXY");
     let cluster = with_aws(Cluster::of(2).one_voter(), &lambda.url()).apis(api).start().await;
     let mut clients = Vec::new();
     for node in [0, 1].repeat(4) {
