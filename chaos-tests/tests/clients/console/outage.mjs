@@ -47,6 +47,7 @@ await confirm(page, "Roll back", 1, "prod");
 await page.getByRole("row", { name: /^sendmessage backend/ }).waitFor();
 // The stage still counts as failing, but another rollback would break it again.
 await outage.getByText("Rolled back from deployment 2").waitFor();
+await outage.getByText("No request has failed since this change.").waitFor();
 assert.equal(await outage.getByRole("button").count(), 0);
 
 await page.context().grantPermissions(["clipboard-read", "clipboard-write"]);

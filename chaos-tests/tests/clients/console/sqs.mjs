@@ -13,10 +13,13 @@ await write(page, "Route key", "order");
 await page.getByLabel("Two-way").check();
 await page.getByLabel("Integration type").selectOption("SQS queue");
 await page.getByLabel("Queue ARN or URL").fill(`arn:aws:sqs:${region}:123456789012:jobs`);
+// The settings of a new API's stage follow its name.
+await page.getByLabel("Stage name").fill("prod");
 await write(page, "Stage variable", "colour");
 await page.getByRole("group", { name: "Variable colour" }).getByLabel("Value").fill("green");
 await page.getByLabel("Throttling rate").fill("2.5");
 await page.getByLabel("Throttling burst").fill("10");
+await page.getByLabel("Stage name").fill("dev");
 await editText(page, (text) => text.replace('"integration_type"', '"timeout_in_millis": 20000, $&'));
 await fitsOnPhone(page);
 await review(page);

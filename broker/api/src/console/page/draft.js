@@ -19,6 +19,8 @@ import { copy, format, get, keysOf, parse, set } from './settings.js';
  * @property {string[]} [editedStages] The stages whose fields the user has changed.
  */
 
+const NEW_STAGE = { clients: ['plain'] };
+
 /** @type {(apiId: string, stage: string) => string} */
 const keyOf = (apiId, stage) => `draft ${apiId}/${stage}`;
 
@@ -47,8 +49,11 @@ export const keepsOwnEntry = ({ stage, settings, base, editedStages }) => base !
  * @returns {Settings}
  */
 export function stageEntry(draft) {
-  const { stage, settings, base, deployedEntries = {} } = draft;
+  const { stage, settings, base, deployedEntries = {}, editedStages = [] } = draft;
   const listed = get(settings, ['stages', stage]);
+  // A new API has one stage so far, whose settings follow its name.
+  const isRenamed = !base && editedStages.length > 0 && !editedStages.includes(stage) && format(listed ?? NEW_STAGE) === format(NEW_STAGE);
+  if (isRenamed) return get(settings, ['stages', editedStages[editedStages.length - 1]]) ?? {};
   const isKept = keysOf(deployedEntries).includes(stage) && (listed === undefined || keepsOwnEntry(draft));
   return (isKept ? deployedEntries[stage] : listed ?? get(settings, ['stages', base?.stage ?? 'dev'])) ?? {};
 }
@@ -78,7 +83,7 @@ export const newDraft = (grants) => copy({
     route_selection_expression: '$request.body.action',
     routes: {},
     integrations: { backend: allowedIntegration(grants) },
-    stages: { dev: { clients: ['plain'] }, prod: { clients: ['plain'] } },
+    stages: { dev: NEW_STAGE, prod: NEW_STAGE },
   },
 });
 

@@ -5,7 +5,7 @@ import { act, ifDenied, oneAtATime } from './api.js';
 import { showResult } from './changes.js';
 import { deployedEntries, documentOf, listDeployments, settingsOf, stageOf, withStage } from './deployments.js';
 import { addressOf, button, h, heading } from './dom.js';
-import { discard, draftOf, keepsOwnEntry, newDraft, save, savedDraft } from './draft.js';
+import { discard, draftOf, keepsOwnEntry, newDraft, ownStageEntry, save, savedDraft } from './draft.js';
 import { clearFaults, showFaults, withinApi } from './faults.js';
 import { Form, labelled } from './form.js';
 import { covers, explainMissingAccess } from './grants.js';
@@ -90,8 +90,10 @@ class Editor {
   }
 
   async #deploy() {
-    // The user may have typed a route key without adding it.
-    this.#steps.querySelector('.adder:has(input:enabled:valid:not(:placeholder-shown))')?.requestSubmit();
+    // The user may have typed names without adding them. Each addition draws the fields again.
+    for (let left = this.#steps.querySelectorAll('.adder').length; left > 0; left--) {
+      this.#steps.querySelector('.adder:has(input:enabled:valid:not(:placeholder-shown))')?.requestSubmit();
+    }
     const { apiId, stage } = this.#draft;
     const faults = [
       this.#syntaxError(),
@@ -107,6 +109,7 @@ class Editor {
     const { apiId, stage, base } = this.#draft;
     const { apis: [api], absentRevision } = await listDeployments(apiId);
     if (api && !base) return showFaults(this.element, ['api_id: this API already exists: choose another name, or edit that API']);
+    if (!base && this.#draft.editedStages) ownStageEntry(this.#draft);
     const keepsOwn = keepsOwnEntry(this.#draft);
     const { settings, remark } = await withStage(this.#draft.settings, { api, from: base?.stage ?? 'dev', to: stage, keepsOwn });
     const request = { apiId, document: documentOf(apiId, settings), stages: [stage], expectedRevision: base?.revision ?? absentRevision };

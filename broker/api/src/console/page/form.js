@@ -89,11 +89,11 @@ export class Form {
   /**
    * @param {string} label
    * @param {string[]} path
-   * @param {{ hint?: string, placeholder?: string, convert?: (text: string) => unknown }} options
+   * @param {{ hint?: string, placeholder?: string, convert?: (text: string) => unknown, blank?: string }} options `blank` is the value of an empty field.
    */
-  text(label, path, { hint, placeholder, convert = String } = {}) {
+  text(label, path, { hint, placeholder, convert = String, blank } = {}) {
     const shown = [this.get(...path) ?? []].flat().map((item) => (typeof item === 'string' ? item : JSON.stringify(item))).join(', ');
-    return labelled(label, path, input(shown, (text) => this.set(path, text.trim() ? convert(text.trim()) : undefined), { placeholder }), hint);
+    return labelled(label, path, input(shown, (text) => this.set(path, text.trim() ? convert(text.trim()) : blank), { placeholder }), hint);
   }
 
   /**

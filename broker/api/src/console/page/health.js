@@ -14,6 +14,11 @@ import { failsOften, isSlow } from './routes.js';
 /** @typedef {import('./overview.js').Stage} Stage */
 /** @typedef {import('./overview.js').Problem} Problem */
 
+/** Requests that began before a deployment can still fail for this long. */
+const ROLLOUT_MS = 5000;
+/** Nodes with an older protocol do not count clients. */
+const COUNTING_PROTOCOL = 7;
+
 /** @param {Stage} stage */
 const unserved = ({ problems }) => problems.filter(({ kind }) => kind === 'unserved');
 
@@ -55,10 +60,25 @@ export function healthBadge(stage) {
 const symptom = (health, requests) => !!health?.isFailing && `${requests} have ${health.failed >= health.rejected ? 'failed' : 'been rejected'} in the last two minutes. `;
 
 /** @param {Stage} stage */
-function mainCause({ served, failures }) {
-  if (!isFailing(served)) return false;
+function causesOf({ served, failures }) {
   const isSuffered = (/** @type {Answer} */ { route }) => route !== '$disconnect' && served?.[route === '$connect' ? 'handshakes' : 'messages']?.isFailing;
-  const [failure] = failures.filter((own) => isError(own) && isSuffered(own))
+  return failures.filter((own) => isError(own) && isSuffered(own));
+}
+
+/**
+ * Whether the latest deployment seems to have ended the failures. A stage counts as failing for two more minutes.
+ * @param {Stage} stage
+ */
+function isRepaired(stage) {
+  const causes = causesOf(stage);
+  const servedAtMs = stage.deployed?.history[0].atMs + ROLLOUT_MS;
+  const hasBegunBefore = causes.some(({ firstAtMs }) => firstAtMs < servedAtMs - ROLLOUT_MS);
+  return hasBegunBefore && !unserved(stage).length && causes.every(({ requests }) => requests[0].atMs < servedAtMs);
+}
+
+/** @param {Stage} stage */
+function mainCause(stage) {
+  const [failure] = causesOf(stage)
     .sort((one, other) => other.recentCount - one.recentCount || other.requests[0].atMs - one.requests[0].atMs);
   if (!failure) return false;
   const { route, recentCount, requests: [{ error, atMs }] } = failure;
@@ -83,12 +103,13 @@ export function outageNotice(stage) {
   const title = `${apiId} / ${name} is ${unserved(stage).length ? 'not served' : 'failing'}`;
   const previous = deployed?.previousDeployment;
   // A stage counts as failing for a while after its rollback, and a second rollback would undo the first.
-  const offersRollback = !isFromFile && deployedApi?.mayDeploy && previous > 0 && previous < deployed?.deployment && !deployed?.isClosing;
+  const offersRollback = !isFromFile && deployedApi?.mayDeploy && previous > 0 && previous < deployed?.deployment && !deployed?.isClosing
+    && !isRepaired(stage);
   return h('section', { class: 'notice danger outage stack', 'aria-label': title },
     h('h2', {}, h('a', { id: `outage ${apiId} ${name}`, href: addressOf('api', { id: apiId, stage: name }) }, title)),
     unserved(stage).map((problem) => h('p', {}, 'Clients get status 503. ', problemText(problem))),
     isFailing(served) && h('p', {}, symptom(served?.handshakes, 'Handshakes of new clients'), symptom(served?.messages, 'Messages from clients')),
-    mainCause(stage), latestChange(stage),
+    mainCause(stage), latestChange(stage), isRepaired(stage) && h('p', {}, 'No request has failed since this change.'),
     h('div', { class: 'row' },
       h('a', { id: `failures ${apiId} ${name}`, class: 'button', href: addressOf('failures', { api: apiId, stage: name }) }, 'Show failures'),
       !!offersRollback && button(`Roll back to deployment ${previous}`, oneAtATime(() => rollBack(deployedApi, deployed ?? {}, previous)), { id: `undo ${apiId} ${name}` })));
@@ -105,10 +126,12 @@ export function clusterNotice({ cluster, problems, missingNodeIds }) {
   const troubles = nodes.map((node) => troubleOf(node, nodes));
   const nodesWith = (/** @type {unknown} */ trouble) => nodes.filter((_, place) => troubles[place] === trouble).map(({ nodeId }) => nodeId);
   const hasLeader = cluster.leaderNodeId !== undefined;
+  const uncounted = nodes.filter(({ protocolVersionMax }) => protocolVersionMax > 0 && protocolVersionMax < COUNTING_PROTOCOL).map(({ nodeId }) => nodeId);
   const lines = [
     ...[...new Set(troubles)].filter(Boolean).map((trouble) => `${nodesNamed(nodesWith(trouble))}: ${trouble}.`),
     ...unlinkedCells(nodes).map((cellId) => `A link to cell ${cellId} is down.`),
     ...problems.filter(({ apiId }) => !apiId).map(problemText),
+    ...uncounted.length ? [`Connections and health on this page lack ${nodesNamed(uncounted).toLowerCase()}, because of an older release.`] : [],
     ...missingNodeIds.length ? [`The numbers on this page lack the traffic of ${nodesNamed(missingNodeIds).toLowerCase()}.`] : [],
   ];
   if (hasLeader && !lines.length) return false;

@@ -119,7 +119,7 @@ function stageSettings(form) {
     h('div', { class: 'pair', 'data-key': throttle.join('.') },
       limit('Throttling rate', 'throttling_rate_limit', 'Requests per second, for each route at each node.'),
       limit('Throttling burst', 'throttling_burst_limit', 'Requests at once. Set both values or neither.')),
-    ...keysOf(form.get(...variables)).map((name) => form.entry('Variable', [...variables, name], form.text('Value', [...variables, name]))),
+    ...keysOf(form.get(...variables)).map((name) => form.entry('Variable', [...variables, name], form.text('Value', [...variables, name], { blank: '' }))),
     form.adder(variables, { label: 'Stage variable', action: 'Add variable', placeholder: 'its name', add }),
   ];
 }
