@@ -172,7 +172,7 @@ impl Plan {
         let mut servers = JoinSet::new();
         let mut lambda_endpoint = arguments.lambda_endpoint.clone();
         if arguments.handler.is_given() {
-            let variables = arguments.aws.variables();
+            let variables = arguments.aws.variables(self.cells[0].nodes[0].edge);
             let surroundings = Surroundings { folder, ip: arguments.ip, variables };
             let (handler, endpoint) = Handler::start(&arguments.handler, surroundings).await?;
             lambda_endpoint = Some(endpoint);

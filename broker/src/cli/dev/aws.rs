@@ -7,6 +7,7 @@
 //! * Without `--real-aws`, the nodes call no AWS account for a deployed API: see [`super::grant`].
 
 use std::env;
+use std::net::SocketAddr;
 
 use hyper::Uri;
 use posthorn_config::Config;
@@ -37,12 +38,15 @@ impl AwsArguments {
     }
 
     /// The variables that point the SDKs of local functions to the emulator, or to the user's account.
-    /// The handler removes the inherited credentials and endpoints that compete with them.
-    pub(super) fn variables(&self) -> Vec<(String, String)> {
+    /// The handler removes the inherited credentials and endpoints that compete with them. Its runners send
+    /// calls of Amazon's hosts to the emulator, and those of `@connections` to `edge`.
+    pub(super) fn variables(&self, edge: SocketAddr) -> Vec<(String, String)> {
         let set = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         match &self.emulator {
             Some(emulator) => vec![
                 set("AWS_ENDPOINT_URL", emulator.to_string().trim_end_matches('/')),
+                set("POSTHORN_DEV_EMULATOR", &emulator.to_string()),
+                set("POSTHORN_DEV_NODE", &format!("http://{edge}")),
                 set("AWS_ACCESS_KEY_ID", EMULATOR_KEY),
                 set("AWS_SECRET_ACCESS_KEY", EMULATOR_KEY),
                 set("AWS_CONFIG_FILE", "/dev/null"),
@@ -99,8 +103,8 @@ pub(super) fn warn_of_real_account(arguments: &DevArguments, config: &Config) {
     for api in config.apis.iter().filter(|api| config.aws.reaches_aws(api)) {
         print::warning(&format!("the API `{}` calls AWS with your credentials. {CHOOSE}", api.id));
     }
+    // Some SDKs ignore `AWS_ENDPOINT_URL`, so that variable is no protection.
     if arguments.handler.is_given()
-        && !is_set("AWS_ENDPOINT_URL")
         && let Some(name) = credentials_variable()
     {
         print::warning(&format!("your functions can call AWS, because {name} is set. {CHOOSE}"));

@@ -31,7 +31,7 @@ use self::code::Code;
 use self::pool::{Call, Pool};
 use self::process::Outcome;
 use self::program::Program;
-use crate::cli::init;
+use crate::cli::{init, print};
 
 /// Lambda's own limit.
 const EVENT_BYTES_MAX: usize = 6 << 20;
@@ -171,7 +171,10 @@ impl Handler {
 
 fn reply(name: &str, outcome: Outcome) -> Response<String> {
     match outcome {
-        Outcome::Returned(body) => Response::new(body),
+        Outcome::Returned(body) => {
+            warn_of_error_status(name, &body);
+            Response::new(body)
+        }
         Outcome::Failed(body) | Outcome::Crashed(body) | Outcome::Outdated(body) => {
             let mut response = Response::new(body);
             let unhandled = hyper::header::HeaderValue::from_static("Unhandled");
@@ -187,6 +190,15 @@ fn reply(name: &str, outcome: Outcome) -> Response<String> {
             let text = "all processes of the function are busy: send fewer messages at once";
             response(StatusCode::TOO_MANY_REQUESTS, text.to_owned())
         }
+    }
+}
+
+/// Many functions catch an exception, and return its text only in the body. Nodes do not log that.
+fn warn_of_error_status(name: &str, result: &str) {
+    let result: serde_json::Value = serde_json::from_str(result).unwrap_or_default();
+    if let Some(status @ 500..) = result["statusCode"].as_u64() {
+        let body = result["body"].to_string();
+        print::warning(&format!("{name} returned statusCode {status}, with the body {body:.300}"));
     }
 }
 

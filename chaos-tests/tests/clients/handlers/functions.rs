@@ -5,9 +5,11 @@ use std::path::Path;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::own_ip;
 use posthorn_chaos::process::binary;
-use posthorn_chaos::within;
+use posthorn_chaos::server::{Reply, Server};
+use posthorn_chaos::{tools, within};
 use tempfile::TempDir;
 use tokio::process::Command;
 
@@ -60,6 +62,32 @@ async fn a_key_or_an_endpoint_replaces_all_inherited_ones() {
     assert_eq!(dev.body_of("handler", "AWS_DEFAULT_REGION").await, "eu-west-1");
     assert_eq!(dev.body_of("other", "AWS_PROFILE").await, "test");
     assert_eq!(dev.body_of("other", "AWS_ACCESS_KEY_ID").await, "first");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_of_amazons_hosts_reach_the_emulator_or_the_node() {
+    let emulator = Server::start(|_| Reply::new(200, "", "{}")).await;
+    let python = tools::python("moto").await;
+    let path = format!("{}:{}", python.programs().display(), std::env::var("PATH").unwrap());
+    let [node, python] = ["hosts.cjs", "hosts.py"]
+        .map(|file| fs::read_to_string(Path::new(FILES).join(file)).unwrap());
+    let folder = folder_with(&[("node/hosts.cjs", &node), ("python/hosts.py", &python)]);
+    let arguments = [
+        "--function=node=node:hosts.handler",
+        "--function=python=python:hosts.handler",
+        &format!("--aws-endpoint={}", emulator.url()),
+    ];
+    let dev = Dev::start(folder, &arguments, &[("PATH", &path)]).await;
+    let mut client = Client::connect(&format!("ws://{}:8080/dev/dev", dev.ip)).await.unwrap();
+    let connection = client.id().await;
+    for name in ["node", "python"] {
+        assert_eq!(dev.body_of(name, &connection).await, "failed on purpose");
+        let host = emulator.request().await.header("host").map(str::to_owned);
+        assert_eq!(host.as_deref(), Some("dynamodb.us-east-1.amazonaws.com"));
+        assert_eq!(client.text().await, name);
+        dev.await_output(&format!("{name} | warning: calls of dev.execute-api")).await;
+        dev.await_output(&format!("{name} returned statusCode 500, with the body")).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -32,6 +32,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Process {
     child: Child,
+    /// It outlives the child if the function has started other programs.
+    group: Option<Pid>,
     socket: BufReader<UnixStream>,
     version: u64,
     is_loaded: bool,
@@ -69,7 +71,8 @@ impl Process {
             io::Error::other(format!("cannot start `{name}`, which must be in the PATH: {error}"))
         })?;
         tokio::spawn(print_output(output, program.code.name.clone()));
-        Ok(Process { child, socket, version, is_loaded: false })
+        let group = child.id().map(|id| Pid::from_raw(id.cast_signed()));
+        Ok(Process { child, group, socket, version, is_loaded: false })
     }
 
     /// Whether it is alive, and has the program's current code.
@@ -129,8 +132,8 @@ impl Process {
 /// Also kills the programs that the function has started.
 impl Drop for Process {
     fn drop(&mut self) {
-        if let Some(id) = self.child.id() {
-            let _ = killpg(Pid::from_raw(id.cast_signed()), Signal::SIGKILL);
+        if let Some(group) = self.group {
+            let _ = killpg(group, Signal::SIGKILL);
         }
     }
 }

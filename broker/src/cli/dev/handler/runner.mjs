@@ -2,11 +2,13 @@
 // Runs Lambda functions for `posthorn dev`, one invocation at a time. The arguments are the file and, for --function, the handler.
 import { randomBytes, randomUUID } from "node:crypto";
 import { readFileSync, statSync } from "node:fs";
-import { createRequire } from "node:module";
+import http from "node:http";
+import https from "node:https";
+import { createRequire, syncBuiltinESMExports } from "node:module";
 import { Socket } from "node:net";
 import { basename } from "node:path";
 import { createInterface } from "node:readline";
-import { pathToFileURL } from "node:url";
+import { pathToFileURL, urlToHttpOptions } from "node:url";
 import { types } from "node:util";
 
 /** @typedef {(error?: unknown, result?: unknown) => void} Callback */
@@ -36,6 +38,7 @@ process.on("uncaughtExceptionMonitor", (error, origin) => {
   send({ crashed: kind ? runtimeError(kind, String(error)) : describe(error) });
 });
 
+if (env.POSTHORN_DEV_EMULATOR) redirectAws(new URL(env.POSTHORN_DEV_EMULATOR), new URL(env.POSTHORN_DEV_NODE ?? ""));
 const functions = await load();
 isLoaded = true;
 hasChangedFile();
@@ -51,6 +54,31 @@ createInterface({ input: channel }).on("line", async (line) => {
   hasChangedFile();
   send(outcome);
 });
+
+/**
+ * Older SDKs ignore AWS_ENDPOINT_URL, and functions name Amazon's hosts themselves.
+ * @param {URL} emulator @param {URL} node
+ */
+function redirectAws(emulator, node) {
+  /** @type {Function} */
+  const request = https.request;
+  let hasWarned = false;
+  https.request = (/** @type {any[]} */ ...given) => {
+    const parts = given.map((part) => (typeof part === "string" || part instanceof URL ? urlToHttpOptions(new URL(part)) : part));
+    const options = Object.assign({}, ...parts);
+    const host = options.hostname ?? options.host ?? "";
+    if (!/\.amazonaws\.com(\.cn)?$/i.test(host)) return request(...given);
+    const isPost = /\/(@|%40)connections\//.test(options.path);
+    if (isPost && !hasWarned) console.warn(`warning: calls of ${host} go to the local cluster. In production, use the event's domainName as the endpoint`);
+    hasWarned ||= isPost;
+    const { protocol, hostname, port } = urlToHttpOptions(isPost ? node : emulator);
+    // An emulator needs the original host to recognize the service.
+    const headers = { ...options.headers, host: isPost ? node.host : host };
+    const local = { ...options, protocol, hostname, port, headers, agent: undefined };
+    return (protocol === "https:" ? request : http.request)(local, given.find((part) => typeof part === "function"));
+  };
+  syncBuiltinESMExports();
+}
 
 /** @returns {Promise<Map<string | undefined, Function>>} */
 async function load() {

@@ -22,6 +22,7 @@ from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 
 class LambdaError(Exception):
@@ -59,6 +60,8 @@ def main(file: Path, setting: str | None = None) -> None:
     threading.Thread(target=receive, args=(channel, calls), daemon=True).start()
     prepare(setting or file.name)
     try:
+        if "POSTHORN_DEV_EMULATOR" in os.environ:
+            redirect_aws(os.environ["POSTHORN_DEV_EMULATOR"], os.environ["POSTHORN_DEV_NODE"])
         functions = load_handler(setting) if setting else load_file(file)
     except Exception as error:
         send(channel, {"crashed": report("loading", as_load_error(error), "")})
@@ -97,6 +100,30 @@ def prepare(setting: str) -> None:
     os.environ["AWS_LAMBDA_LOG_STREAM_NAME"] = f"{time.strftime('%Y/%m/%d')}/[$LATEST]{uuid.uuid4().hex}"
     # As at Lambda, the root logger already has a handler.
     logging.basicConfig()
+
+
+def redirect_aws(emulator: str, node: str) -> None:
+    """Older versions of boto3 ignore AWS_ENDPOINT_URL, and functions name Amazon's hosts themselves."""
+    if not importlib.util.find_spec("botocore"):
+        return
+    session_class = importlib.import_module("botocore.httpsession").URLLib3Session
+    send_request = session_class.send
+    warned: set[str] = set()
+
+    def send_locally(session: Any, request: Any) -> Any:
+        url = urlsplit(request.url)
+        if re.search(r"\.amazonaws\.com(\.cn)?$", url.hostname or ""):
+            is_post = "/@connections/" in unquote(url.path)
+            if is_post and url.netloc not in warned:
+                warned.add(url.netloc)
+                print(f"warning: calls of {url.netloc} go to the local cluster. In production, use the event's domainName as the endpoint")
+            target = urlsplit(node if is_post else emulator)
+            # An emulator needs the original host to recognize the service.
+            request.headers["Host"] = target.netloc if is_post else url.netloc
+            request.url = url._replace(scheme=target.scheme, netloc=target.netloc).geturl()
+        return send_request(session, request)
+
+    session_class.send = send_locally
 
 
 def load_handler(setting: str) -> dict[str, Any]:
