@@ -20,8 +20,10 @@ use crate::nesting::normalized;
 /// The default of `posthorn dev`.
 const BASE_PORT: &str = "8080";
 /// A template does not mark all secrets, and the command may end up in a pipeline's log.
-const SECRET_WORDS: [&str; 7] =
-    ["SECRET", "PASSWORD", "TOKEN_", "APIKEY", "API_KEY", "ACCESS_KEY", "PRIVATE_KEY"];
+const SECRET_WORDS: [&str; 6] = ["SECRET", "PASSWORD", "PASS_", "PWD_", "TOKEN_", "KEY_"];
+/// A variable with such an ending only says where something is stored.
+const PLACE_WORDS: [&str; 6] =
+    ["_TABLE_", "_TABLE_NAME_", "_ARN_", "PARTITION_KEY_", "PRIMARY_KEY_", "SORT_KEY_"];
 
 /// The parts of the files that are not in the definition.
 #[derive(Debug, Default)]
@@ -81,6 +83,8 @@ impl<'a> DevCommand<'a> {
         let option = |name: &str, value: &str| format!("--{name} {}", quoted(value));
         let mut lines = vec![format!("posthorn dev {}", option("api-file", &shortened(api_file)))];
         lines.extend(self.has_own_address.then(|| option("base-port", BASE_PORT)));
+        let region = self.application.given.get("AWS::Region");
+        lines.extend(region.map(|region| option("env", &format!("AWS_REGION={region}"))));
         lines.extend(common.iter().map(|variable| option("env", variable)));
         for (name, (code, variables)) in &self.functions {
             lines.push(option("function", &format!("{name}={code}")));
@@ -109,7 +113,7 @@ impl<'a> DevCommand<'a> {
             if self.application.api_ids.contains(&value) {
                 let text = format!(
                     "{key} is the API's ID. If the function builds its endpoint from it, its posts go \
-                     to AWS: use the event's `domainName` instead"
+                     to AWS, except under `posthorn dev --aws-endpoint`: use the event's `domainName` instead"
                 );
                 self.warn(name, text);
             }
@@ -213,11 +217,14 @@ fn reason_to_omit<'v>(key: &str, value: &'v Value) -> Option<&'v str> {
     let key = format!("{}_", key.to_uppercase());
     let text = text_of(value);
     let authority = text.split_once("://").and_then(|(_, rest)| rest.split('/').next());
+    let has_secret_name = SECRET_WORDS.iter().any(|word| key.contains(word))
+        && !PLACE_WORDS.iter().any(|word| key.ends_with(word));
     if let Some(why) = reason(value) {
         Some(why)
     } else if text.contains("{{resolve:") {
         Some("only AWS can resolve it")
-    } else if SECRET_WORDS.iter().any(|word| key.contains(word))
+    } else if has_secret_name
+        || text.to_uppercase().contains("PASSWORD=")
         || authority.is_some_and(|authority| authority.contains('@'))
     {
         Some("it may be a secret")

@@ -260,6 +260,11 @@ fn read(text: &str) -> Result<Parsed, String> {
              .serverless/cloudformation-template-update-stack.json"
                 .to_owned()
         }
+        Ok(own) if own.value.get("format_version").is_some() => {
+            "is an empty Terraform state: run `terraform plan -out plan`, and import the output of \
+             `terraform show -json plan`"
+                .to_owned()
+        }
         Ok(_) => "is neither a CloudFormation template nor the output of `terraform show -json` or `pulumi stack export`: \
                   it has no `Resources`, `values`, `planned_values` or `deployment`"
             .to_owned(),

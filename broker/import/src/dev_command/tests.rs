@@ -156,6 +156,9 @@ fn secrets_and_unknown_values_are_named_but_not_printed() {
         ("A", "!Select [0, !Split ['-', !Ref Hidden]]", "it is a secret"),
         ("A", "'postgres://me:made-up@db/chat'", "it may be a secret"),
         ("JWT_SECRET", "made-up", "it may be a secret"),
+        ("DB_PASS", "made-up", "it may be a secret"),
+        ("PAYMENTS_KEY", "made-up", "it may be a secret"),
+        ("A", "'Server=db;Password=made-up'", "it may be a secret"),
         ("A", "'{{resolve:ssm:level}}'", "only AWS can resolve it"),
         ("A", "!Ref Open", "`Open` is not known: add --parameter 'Open=VALUE'"),
         ("A", r#""a\nb""#, "it has a line break or a control character"),
@@ -163,6 +166,7 @@ fn secrets_and_unknown_values_are_named_but_not_printed() {
         let expected = format!("Send: needs --env {key}=VALUE to run locally, because {why}");
         assert_eq!(variable(key, value, more), expected);
     }
+    assert_eq!(variable("TOKEN_TABLE", "tokens", more).trim(), "--env TOKEN_TABLE=tokens");
 }
 
 #[test]
