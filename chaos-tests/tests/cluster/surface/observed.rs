@@ -256,7 +256,7 @@ impl Observer {
     async fn operations(&mut self) {
         self.http("api", "HEAD", "/api/health").await;
         self.http("edge", "GET", "/client/posthorn.js").await;
-        for path in ["/metrics", "/livez", "/readyz", "/console", "/console/"] {
+        for path in ["/metrics", "/livez", "/readyz", "/runbook", "/console", "/console/"] {
             self.http("admin", "GET", path).await;
         }
         let admin = self.cluster.node(0).at("admin");
