@@ -27,6 +27,10 @@ async fn operators_sign_in_and_find_failed_messages_and_absent_clients() {
     .await;
     let cluster = start(&backend, &issuer).await;
 
+    // A single failure does not make a stage fail.
+    let mut other = cluster.client(1).await;
+    other.send("hello").await;
+    other.json().await;
     let mut client = cluster.client(1).await;
     client.send("a secret of the client").await;
     let frame = client.json().await;
@@ -78,10 +82,10 @@ async fn an_operator_on_call_sees_bad_nodes_failing_routes_and_a_flood() {
         Backend::start(|event| (if event["body"].is_string() { 502 } else { 200 }, String::new()))
             .await;
     let cluster = start_in_trouble(&backend).await;
-    let mut client = cluster.client(0).await;
-    for _ in 0..6 {
-        client.send("hello").await;
-        client.json().await;
+    let mut clients = [cluster.client(0).await, cluster.client(0).await];
+    for index in 0..6 {
+        clients[index % 2].send("hello").await;
+        clients[index % 2].json().await;
     }
     let (mut customer, _) = cluster.handshake("/other/live", &[]).await.unwrap();
     customer.send(r#"{"action":"order"}"#).await;

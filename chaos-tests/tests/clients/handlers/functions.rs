@@ -79,7 +79,8 @@ async fn calls_of_amazons_hosts_reach_the_emulator_or_the_node() {
     ];
     let dev = Dev::start(folder, &arguments, &[("PATH", &path)]).await;
     let mut client = Client::connect(&format!("ws://{}:8080/dev/dev", dev.ip)).await.unwrap();
-    let connection = client.id().await;
+    client.send(r#"{"action":"whoami"}"#).await;
+    let connection = client.json().await["connectionId"].as_str().unwrap().to_owned();
     for name in ["node", "python"] {
         assert_eq!(dev.body_of(name, &connection).await, "failed on purpose");
         let host = emulator.request().await.header("host").map(str::to_owned);

@@ -6,7 +6,9 @@ use posthorn_chaos::deployments::{Deployer, ask, document, granting, rejected, s
 use posthorn_chaos::management::Management;
 use posthorn_chaos::server::{Reply, Server};
 use posthorn_chaos::{authorized, eventually};
-use posthorn_proto::v1::{DeployRequest, GetDiagnosticsRequest, GetTrafficRequest, ListApisRequest};
+use posthorn_proto::v1::{
+    DeployRequest, GetDiagnosticsRequest, GetTrafficRequest, ListApisRequest,
+};
 use serde_json::{Value, json};
 
 use super::{TWO_STAGES, calling, status, with};
