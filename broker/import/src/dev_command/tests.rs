@@ -96,6 +96,7 @@ Globals:
     );
     let given = [("AWS::Region", "eu-west-1"), ("AWS::AccountId", "123456789012")];
     let expected = [
+        "--env AWS_REGION=eu-west-1",
         r"--env 'ROOM=it'\''s $HOME'",
         SEND,
         "--function-env Send:LEVEL=2",
