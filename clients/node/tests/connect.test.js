@@ -69,6 +69,7 @@ const casesFor = (connectionId) => [
   ['ListFailures', {}, 'FAILURE_REASON_CREDENTIALS'],
   ['ListBusiest', { ...stage, stage: 'none' }, Code.NotFound, 'UNKNOWN_STAGE'],
   ['ListApis', {}, '"shop"'],
+  ['GetTraffic', { apiId: 'shop' }, '"intervalS":15'],
   ['GetDiagnostics', { nodeId: 0 }, 'posthorn_connections'],
   ['CreateClientToken', { apiId: 'keys', userId: 'ann' }, '"token":"ey'],
   ['RemoveNode', { nodeId: 7 }, Code.NotFound, 'UNKNOWN_NODE'],

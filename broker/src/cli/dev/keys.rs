@@ -41,17 +41,18 @@ impl Keys {
 
     /// The sections `principals`, `api_keys` and `usage_plans`.
     pub(super) fn sections(&self) -> String {
-        let hub_keys = json!([{ "key_file": HUB_KEY }]);
-        let mut principals = json!({ "dev": { "permissions": ["*/*/*"], "hub_keys": hub_keys } });
+        // The tests of released libraries add a token to this text.
+        let mut principals =
+            format!("dev: {{ permissions: ['*/*/*'], hub_keys: [{{ key_file: {HUB_KEY} }}] }}");
         if self.accepts_signatures {
             let keys = [DUMMY_KEY, EMULATOR_KEY].map(
                 |key| json!({ "access_key_id": key, "secret_access_key_file": secret_file(key) }),
             );
-            principals["dev-client"] =
-                json!({ "permissions": ["*/*/connect"], "access_keys": keys });
+            let signer = json!({ "permissions": ["*/*/connect"], "access_keys": keys });
+            principals = format!("{principals}, dev-client: {signer}");
         }
         format!(
-            "principals: {principals}\n\
+            "principals: {{ {principals} }}\n\
              api_keys: {{ dev: {{ value_file: {API_KEY} }} }}\n\
              usage_plans: {{ dev: {{ api_keys: [dev], all_stages: true }} }}\n"
         )
