@@ -99,7 +99,7 @@ impl Process {
             self.receive().await
         };
         timeout(limit, exchange).await.unwrap_or_else(|_| {
-            let remedy = "to allow more, use --env AWS_LAMBDA_FUNCTION_TIMEOUT=SECONDS";
+            let remedy = "the limit is set by --env AWS_LAMBDA_FUNCTION_TIMEOUT=SECONDS";
             let message = format!("Task timed out after {}.00 seconds: {remedy}", limit.as_secs());
             // The node has usually given up by now, and logs only its own timeout.
             print::warning(&format!("{function}: {message}"));

@@ -18,8 +18,7 @@ use super::{HandlerArguments, HandlerError, Surroundings};
 /// The authorities of Debian, Red Hat and macOS. `AWS_CA_BUNDLE` replaces those of boto3.
 const SYSTEM_BUNDLES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
-/// API Gateway's default, and Lambda's maximum.
-const TIMEOUT_DEFAULT_S: &str = "29";
+/// Lambda's maximum. It is also the default, because an integration may wait longer than 29 s.
 const TIMEOUT_MAX_S: u64 = 900;
 /// A layer that sets one of the first two replaces them all. SDKs disagree on which would win.
 const CREDENTIALS: [&str; 6] = [
@@ -75,7 +74,8 @@ impl Program {
         environment.apply(&arguments.env);
         environment.apply(&arguments.variables_of(&code.name));
 
-        let text = environment.get("AWS_LAMBDA_FUNCTION_TIMEOUT").unwrap_or(TIMEOUT_DEFAULT_S);
+        let default = TIMEOUT_MAX_S.to_string();
+        let text = environment.get("AWS_LAMBDA_FUNCTION_TIMEOUT").unwrap_or(&default);
         let seconds = text.parse().ok().filter(|seconds| (1..=TIMEOUT_MAX_S).contains(seconds));
         let seconds = seconds.ok_or_else(|| HandlerError::Timeout(text.to_owned()))?;
         Ok(Program { code, timeout: Duration::from_secs(seconds), runner, environment })
