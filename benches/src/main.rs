@@ -122,7 +122,7 @@ enum Scenario {
     /// More broadcasts than the nodes can deliver. Fails if a client is closed, or misses an accepted message.
     Overload,
     /// Posts, publishes, requests, connects, messages to one group and idle clients, beside uWebSockets, NATS, Centrifugo
-    /// and Redis, which must be installed.
+    /// and Redis, which must be installed. It measures the profile `dist`.
     Peers,
     /// Groups with a history, beside Centrifugo and Redis, which must be installed.
     History,
@@ -160,7 +160,7 @@ enum LoadError {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let mut arguments = Arguments::parse();
     if cfg!(not(target_os = "linux")) {
         eprintln!("posthorn-load: the measurements need Linux");
         return ExitCode::FAILURE;
@@ -194,7 +194,12 @@ async fn main() -> ExitCode {
     } else if cfg!(debug_assertions) {
         eprintln!("posthorn-load: use --release, or the results do not show real performance");
     }
-    if scenario != Scenario::LargeNode {
+    if scenario == Scenario::Peers && !arguments.smoke {
+        if let Err(error) = arguments.comparison.select_dist() {
+            eprintln!("posthorn-load: {error}");
+            return ExitCode::FAILURE;
+        }
+    } else if scenario != Scenario::LargeNode {
         build::broker();
     }
     let scenarios = match scenario {

@@ -148,7 +148,7 @@ impl Table<'_> {
             }
         }
         let plan = Plan { duration: self.comparison.measured(), counts_system_calls: false };
-        for place in in_turn(self.comparison.rounds, rows.len()) {
+        for place in in_turn(self.comparison.rounds(), rows.len()) {
             let round = self.round(&rows[place], plan).await?;
             rows[place].rounds.push(round);
         }
@@ -169,7 +169,7 @@ impl Table<'_> {
         let used =
             || subjects.iter().map(|subject| subject.deployment.cpu_time()).collect::<Vec<_>>();
         let mut usages = vec![Samples::default(); subjects.len()];
-        for _ in 0..self.comparison.rounds {
+        for _ in 0..self.comparison.rounds() {
             let (before, began) = (used(), Instant::now());
             tokio::time::sleep(IDLE_MEASURED.get()).await;
             for ((after, before), usage) in used().into_iter().zip(before).zip(&mut usages) {

@@ -23,6 +23,7 @@ pub struct Credentials {
     /// Makes a full handshake each time, as a new client does.
     pub connector: TlsConnector,
     pub grpc: ClientTlsConfig,
+    pub authority_file: PathBuf,
     pub certificate_file: PathBuf,
     pub key_file: PathBuf,
     /// Serves the public key of the tokens.
@@ -34,7 +35,9 @@ pub struct Credentials {
 impl Credentials {
     pub async fn new() -> io::Result<Credentials> {
         let (authority, folder) = (Authority::new(), TempDir::with_prefix("posthorn-load-")?);
-        authority.issue(&[SERVER_NAME]).write(folder.path(), "server");
+        authority.issue(&[SERVER_NAME, "127.0.0.1"]).write(folder.path(), "server");
+        let authority_file = folder.path().join("authority.pem");
+        std::fs::write(&authority_file, authority.pem())?;
         let mut client = authority.client(&[&rustls::version::TLS13]);
         client.resumption = Resumption::disabled();
         let root = Certificate::from_pem(authority.pem());
@@ -42,6 +45,7 @@ impl Credentials {
         Ok(Credentials {
             connector: Arc::new(client).into(),
             grpc: ClientTlsConfig::new().ca_certificate(root).domain_name(SERVER_NAME),
+            authority_file,
             certificate_file: folder.path().join("server.pem"),
             key_file: folder.path().join("server.key"),
             issuer: Issuer::start(&[&signing_key]).await,

@@ -119,7 +119,7 @@ async fn compare(
         server.measure(in_flight, WARM_UP).await?;
     }
     let mut rows = vec![(Samples::default(), Samples::default()); servers.len()];
-    for place in in_turn(comparison.rounds, servers.len()) {
+    for place in in_turn(comparison.rounds(), servers.len()) {
         let (cost, rate) = servers[place].measure(in_flight, comparison.measured()).await?;
         rows[place].0.add(cost);
         rows[place].1.add(rate);

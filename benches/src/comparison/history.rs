@@ -80,7 +80,7 @@ fn groups_of(round: u8) -> Range<usize> {
 
 async fn streams(comparison: &Comparison, deployments: &[Deployment]) -> io::Result<Vec<Figure>> {
     let mut rows = vec![(Samples::default(), Samples::default()); deployments.len()];
-    for round in 0..comparison.rounds {
+    for round in 0..comparison.rounds() {
         for (deployment, (costs, rates)) in deployments.iter().zip(&mut rows) {
             let groups = groups_of(round).map(Group::WithHistory);
             let mut readers =
@@ -109,7 +109,7 @@ async fn streams(comparison: &Comparison, deployments: &[Deployment]) -> io::Res
 
 async fn resumes(comparison: &Comparison, deployments: &[Deployment]) -> io::Result<Vec<Figure>> {
     let mut rows = vec![(Samples::default(), Samples::default()); deployments.len()];
-    for round in 0..comparison.rounds {
+    for round in 0..comparison.rounds() {
         for (deployment, (times, costs)) in deployments.iter().zip(&mut rows) {
             let (elapsed, used) = resume(deployment, groups_of(round)).await?;
             times.add(elapsed.as_secs_f64());

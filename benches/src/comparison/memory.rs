@@ -16,7 +16,7 @@ pub async fn run(comparison: &Comparison) -> Result<Vec<Figure>, LoadError> {
     let binaries = comparison.binaries();
     let mut owners = vec![Samples::default(); binaries.len()];
     let mut others = owners.clone();
-    for place in in_turn(comparison.rounds, binaries.len()) {
+    for place in in_turn(comparison.rounds(), binaries.len()) {
         let builder = Cluster::of(3).settings(SETTINGS);
         let cluster = start_cluster(binaries[place].1.clone(), builder).await;
         let growth = idle::measure(&cluster).await?;

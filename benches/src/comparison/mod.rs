@@ -9,6 +9,7 @@ mod counted_cluster;
 mod counters;
 mod credentials;
 mod deployment;
+mod dist;
 mod fan_out;
 pub mod floor;
 pub mod grpc;
@@ -19,15 +20,18 @@ pub mod instructions;
 mod memory;
 mod posthorn;
 mod process;
+mod production;
 mod readers;
 mod row;
 mod subject;
 
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
+use self::production::Production;
 use crate::report::Figure;
 use crate::{LoadError, size};
 
@@ -40,10 +44,10 @@ pub struct Comparison {
     /// Leaves out these parts of `peers`.
     #[arg(long, value_enum, value_delimiter = ',')]
     skip: Vec<Part>,
-    /// The variants of the rows of `peers`. `fan-out` and `memory` are always plain.
+    /// The variants of the rows of `peers`. `fan-out` and `memory` are always plain, and `production` never is.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "plain,tls")]
     security: Vec<Security>,
-    /// How many calls `peers` makes at once.
+    /// How many calls `peers` makes at once, except in the production rows.
     #[arg(
         long,
         value_enum,
@@ -55,20 +59,27 @@ pub struct Comparison {
     /// A binary to measure in `peers` or `history`, instead of the current one. Name two to compare them.
     #[arg(long, value_name = "PATH")]
     posthorn: Vec<PathBuf>,
-    /// How often `peers` and `history` measure each row.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
+    /// The binary that `peers` measures unless others are named.
+    #[arg(skip)]
+    dist: Option<PathBuf>,
+    /// How often `peers` and `history` measure each row. Default: 5, and 9 for the production rows.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     #[arg(default_value_if("smoke", "true", "1"))]
-    rounds: u8,
-    /// How long a round of a rate takes in `peers` and `history`.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
-    seconds: u8,
+    rounds: Option<u8>,
+    /// How long a round of a rate takes in `peers` and `history`. Default: 3, and 1 for the production rows.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
+    seconds: Option<u8>,
     /// How many messages `history` stores at first. Then it stores ten times as many.
     #[arg(long, default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(1000..=200_000))]
     stored: u64,
+    #[command(flatten)]
+    production: Production,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Rows {
+    /// `peers`: posts and requests with TLS on every hop, credentials, JSON, and 1 ms between nodes. It needs Go.
+    Production,
     /// `peers`: messages to one group of 3,000 members.
     FanOut,
     /// `peers`: short for `posts,publishes,requests,connects`.
@@ -125,6 +136,9 @@ enum Callers {
 struct Samples(Vec<f64>);
 
 pub async fn run(comparison: &Comparison, figures: &mut Vec<Figure>) -> Result<(), LoadError> {
+    if comparison.has(Rows::Production) {
+        figures.extend(Box::pin(production::run(comparison)).await?);
+    }
     if comparison.has(Rows::FanOut) {
         figures.extend(fan_out::run(comparison).await?);
     }
@@ -146,6 +160,14 @@ impl Rows {
 }
 
 impl Comparison {
+    /// Measures the profile that packages ship, unless binaries are named.
+    pub fn select_dist(&mut self) -> io::Result<()> {
+        if self.posthorn.is_empty() {
+            self.dist = Some(dist::binary()?);
+        }
+        Ok(())
+    }
+
     fn has(&self, rows: Rows) -> bool {
         self.only.is_empty()
             || self.only.contains(&rows)
@@ -161,14 +183,18 @@ impl Comparison {
         self.skip.contains(&part) || (needs_programs && size::is_smoke())
     }
 
+    fn rounds(&self) -> u8 {
+        self.rounds.unwrap_or(5)
+    }
+
     fn measured(&self) -> Duration {
-        size::seconds(self.seconds.into()).get()
+        size::seconds(self.seconds.unwrap_or(3).into()).get()
     }
 
     /// The name and the path of each binary. Without a path, it is the one next to this program.
     fn binaries(&self) -> Vec<(String, Option<PathBuf>)> {
         if self.posthorn.is_empty() {
-            return vec![("Posthorn".to_owned(), None)];
+            return vec![("Posthorn".to_owned(), self.dist.clone())];
         }
         self.posthorn.iter().map(|path| (path.display().to_string(), Some(path.clone()))).collect()
     }

@@ -1,0 +1,237 @@
+//! Three nodes of each server, with TLS and credentials on every hop, and otherwise with their defaults.
+//!
+//! The backend calls the first node. The clients are at the other two.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Command;
+
+use posthorn_chaos::cluster::{Cluster, own_ip};
+use posthorn_chaos::process::Launch;
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+
+use super::relay::Relays;
+use crate::comparison::credentials::{AUDIENCE, Credentials, ISSUER};
+use crate::comparison::process::Process;
+use crate::{size, usage};
+
+const NODES: usize = 3;
+/// Serves as every token, key and password.
+pub const SECRET: &str = "the-secret-of-the-production-rows-of-peers";
+const SECRET_SHA256: &str = "ca33b3c7e12effa21f680634fab4eb4f47d7074fd03b96b54b1fc6e85420564d";
+/// The example of the manual.
+const ACCESS_LOG_FORMAT: &str = concat!(
+    r#"{"id":"$context.requestId","event":"$context.eventType","route":$context.routeKey,"#,
+    r#""status":$context.status,"ms":$context.integrationLatency,"error":$context.error.message}"#,
+);
+
+pub enum Product {
+    /// Without a path, the binary is the one next to this program.
+    Posthorn {
+        binary: Option<PathBuf>,
+        mtu: u16,
+    },
+    Centrifugo,
+    Nats,
+}
+
+/// Dropping it ends the servers.
+#[derive(Default)]
+pub struct Servers {
+    cluster: Option<Cluster>,
+    peers: Vec<Process>,
+    relays: Relays,
+}
+
+impl Servers {
+    /// Returns the protocol and the addresses for the traffic. `backend` is a URL.
+    pub async fn start(
+        &mut self,
+        product: &Product,
+        credentials: &Credentials,
+        backend: &str,
+    ) -> io::Result<Value> {
+        match product {
+            Product::Posthorn { binary, mtu } => {
+                self.start_posthorn(prepare(binary.clone(), credentials, backend), *mtu).await
+            }
+            Product::Centrifugo => self.start_centrifugo(credentials, backend).await,
+            Product::Nats => self.start_nats(credentials).await,
+        }
+    }
+
+    pub fn processes(&self) -> Vec<u32> {
+        match &self.cluster {
+            Some(cluster) => (0..NODES).map(|node| usage::process(cluster, node)).collect(),
+            None => self.peers.iter().map(Process::id).collect(),
+        }
+    }
+
+    async fn start_posthorn(&mut self, cluster: Cluster, mtu: u16) -> io::Result<Value> {
+        let cluster = self.cluster.insert(cluster);
+        let configs: Vec<_> = (0..NODES).map(|node| cluster.config(node)).collect();
+        let fabrics: Vec<_> = configs.iter().map(|config| advertised(config)).collect();
+        let relayed = self.relays.udp(&fabrics, mtu).await?;
+        for (node, mut config) in configs.into_iter().enumerate() {
+            for (old, new) in fabrics.iter().zip(&relayed) {
+                for key in ["address", "advertise"] {
+                    config =
+                        config.replace(&format!("{key}: \"{old}\""), &format!("{key}: \"{new}\""));
+                }
+            }
+            cluster.write_config(node, &config);
+        }
+        cluster.bring_up(0..NODES).await;
+        let api = cluster.node(0).at("api");
+        let edges: Vec<_> = (1..NODES).map(|node| cluster.node(node).at("edge")).collect();
+        Ok(json!({ "protocol": "posthorn", "api": api, "grpc": api, "edges": edges }))
+    }
+
+    async fn start_centrifugo(
+        &mut self,
+        credentials: &Credentials,
+        backend: &str,
+    ) -> io::Result<Value> {
+        let Credentials { authority_file, certificate_file, key_file, issuer, .. } = credentials;
+        let tls = json!({ "enabled": true, "cert_pem": certificate_file, "key_pem": key_file });
+        let trust = json!({ "enabled": true, "server_ca_pem": authority_file });
+        let redis = self.start_redis(credentials).await?;
+        let token =
+            json!({ "jwks_public_endpoint": issuer.url(), "issuer": ISSUER, "audience": AUDIENCE });
+        // The default timeout of one second is too short for a busy machine.
+        let proxy = json!({ "endpoint": format!("{backend}/rpc"), "timeout": "29s", "http": { "tls": trust } });
+        let [https, grpcs] = listeners();
+        for (http, grpc) in https.iter().zip(grpcs) {
+            let config = json!({
+                "http_server": { "address": http.ip(), "port": http.port(), "tls": tls },
+                "http_api": { "key": SECRET, "error_mode": "transport" },
+                "grpc_api": {
+                    "enabled": true, "address": grpc.ip(), "port": grpc.port(), "tls": tls,
+                    "key": SECRET, "error_mode": "transport",
+                },
+                "engine": { "type": "redis", "redis": { "address": redis, "password": SECRET, "tls": trust } },
+                "client": { "token": token },
+                "channel": { "without_namespace": { "allow_subscribe_for_client": true } },
+                "rpc": { "proxy": proxy, "without_namespace": { "proxy_enabled": true } },
+                "usage_stats": { "disabled": true },
+            });
+            self.start_peer("centrifugo", &config, *http).await?;
+        }
+        Ok(
+            json!({ "protocol": "centrifugo", "api": https[0], "grpc": grpcs[0], "edges": https[1..] }),
+        )
+    }
+
+    /// Returns the address of its relay.
+    async fn start_redis(&mut self, credentials: &Credentials) -> io::Result<SocketAddr> {
+        let [[address, ..]] = listeners();
+        let mut command = Command::new("redis-server");
+        command.args(["--bind", &address.ip().to_string(), "--port", "0", "--save", ""]);
+        command.args(["--tls-port", &address.port().to_string(), "--tls-auth-clients", "no"]);
+        command.arg("--tls-cert-file").arg(&credentials.certificate_file);
+        command.arg("--tls-key-file").arg(&credentials.key_file);
+        self.peers.push(Process::start(command.args(["--requirepass", SECRET]), address).await?);
+        self.relays.tcp(address).await
+    }
+
+    async fn start_nats(&mut self, credentials: &Credentials) -> io::Result<Value> {
+        let Credentials { authority_file, certificate_file, key_file, .. } = credentials;
+        let tls = json!({ "cert_file": certificate_file, "key_file": key_file, "ca_file": authority_file });
+        let [apis, edges, routes] = listeners();
+        let mut relayed = Vec::new();
+        for route in routes {
+            relayed.push(self.relays.tcp(route).await?);
+        }
+        let urls: Vec<_> = relayed.iter().map(|route| format!("nats://{route}")).collect();
+        for (node, api) in apis.into_iter().enumerate() {
+            let config = json!({
+                "listen": api,
+                "tls": tls,
+                "authorization": { "token": SECRET },
+                "websocket": { "listen": edges[node], "tls": tls },
+                "cluster": {
+                    "name": "load", "listen": routes[node], "advertise": relayed[node],
+                    "routes": urls[..node], "tls": tls,
+                },
+            });
+            self.start_peer("nats-server", &config, api).await?;
+        }
+        Ok(json!({ "protocol": "nats", "api": apis[0], "edges": edges[1..] }))
+    }
+
+    async fn start_peer(
+        &mut self,
+        program: &str,
+        config: &Value,
+        address: SocketAddr,
+    ) -> io::Result<()> {
+        let file = NamedTempFile::with_suffix(".json")?;
+        std::fs::write(&file, format!("{config:#}"))?;
+        let mut command = Command::new(program);
+        self.peers.push(Process::start(command.arg("-c").arg(file.path()), address).await?);
+        Ok(())
+    }
+}
+
+fn prepare(binary: Option<PathBuf>, credentials: &Credentials, backend: &str) -> Cluster {
+    let Credentials { authority_file, certificate_file, key_file, issuer, .. } = credentials;
+    let tls = json!({ "cert_file": certificate_file, "key_file": key_file });
+    let trust = json!({ "ca_file": authority_file });
+    let keys = issuer.url();
+    let settings = format!(
+        "
+edge: {{ listen: '{{ip}}:0', tls: {tls} }}
+api: {{ listen: '{{ip}}:0', tls: {tls} }}
+integrations: {trust}
+aws: {{ region: us-east-1, lambda_endpoint: '{backend}', access_key_id: AKIDNODE, secret_access_key_file: secret }}
+principals:
+  app:
+    permissions: [dev/dev/post]
+    token_sha256: ['{SECRET_SHA256}']
+    access_keys: [{{ access_key_id: AKIDLOAD, secret_access_key_file: secret }}]
+    json_web_tokens:
+      - jwt_configuration: {{ issuer: '{backend}', audience: [load], jwks_uri: '{backend}/keys' }}
+        claims: {{ sub: backend }}
+"
+    );
+    let apis = format!(
+        "
+apis:
+  dev:
+    route_selection_expression: $request.body.action
+    authorizers:
+      login:
+        authorizer_type: JWT
+        identity_source: [route.request.header.Authorization]
+        jwt_configuration: {{ issuer: '{ISSUER}', audience: [{AUDIENCE}], jwks_uri: '{keys}' }}
+    routes:
+      $connect: {{ target: integrations/whoami, authorization_type: JWT, authorizer_id: login }}
+      order: {{ target: integrations/order, route_response_selection_expression: $default }}
+      whoami: {{ target: integrations/whoami, route_response_selection_expression: $default }}
+    integrations:
+      order: {{ integration_type: AWS_PROXY, integration_uri: order }}
+      whoami: {{ integration_type: MOCK, mock_response: {{ body: '$context.connectionId' }} }}
+    stages:
+      dev: {{ access_log_settings: {{ format: '{ACCESS_LOG_FORMAT}' }} }}
+"
+    );
+    let builder = Cluster::of(NODES).settings(settings).apis(apis).file("secret", SECRET);
+    let builder = if size::is_smoke() { builder.steady() } else { builder };
+    builder.launch(Launch { release: binary, ..Launch::default() }).prepare()
+}
+
+fn advertised(config: &str) -> SocketAddr {
+    let value = config.lines().find_map(|line| line.strip_prefix("  advertise: "));
+    value.and_then(|value| value.trim_matches('"').parse().ok()).expect("a node has an address")
+}
+
+/// The addresses of all nodes for each of `KINDS` kinds of listener.
+fn listeners<const KINDS: usize>() -> [[SocketAddr; NODES]; KINDS] {
+    const FIRST_PORT: usize = 9330;
+    let ip = own_ip();
+    std::array::from_fn(|kind| {
+        std::array::from_fn(|node| SocketAddr::new(ip, (FIRST_PORT + kind * NODES + node) as u16))
+    })
+}
