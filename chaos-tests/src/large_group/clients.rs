@@ -41,6 +41,8 @@ struct Seat {
     id: String,
     /// Each change makes the client drop its socket.
     may_return: watch::Sender<bool>,
+    /// The only node at which it reconnects, if it does not try all in turn.
+    home: Mutex<Option<SocketAddr>>,
     seen: Mutex<Seen>,
 }
 
@@ -66,7 +68,12 @@ impl Clients {
         let mut tasks = JoinSet::new();
         while let Some(first) = connected.next().await {
             let (may_return, orders) = watch::channel(true);
-            let seat = Arc::new(Seat { id: first.id.clone(), may_return, seen: Mutex::default() });
+            let seat = Arc::new(Seat {
+                id: first.id.clone(),
+                may_return,
+                home: Mutex::default(),
+                seen: Mutex::default(),
+            });
             let mut client = ReliableClient::new("dev");
             client.on_frame(&first.connected, |_| ());
             let task = Task { seat: seat.clone(), client, edges: edges.clone(), turn: seats.len() };
@@ -82,6 +89,13 @@ impl Clients {
 
     pub fn id(&self, number: usize) -> &str {
         &self.seats[number].id
+    }
+
+    /// From now on, these clients reconnect only at this address.
+    pub fn direct(&self, numbers: impl IntoIterator<Item = usize>, edge: SocketAddr) {
+        for number in numbers {
+            *self.seats[number].home.lock() = Some(edge);
+        }
     }
 
     /// These clients drop their sockets without a Close frame, and stay away.
@@ -205,7 +219,7 @@ impl Task {
         let path = self.client.return_path().expect("the client has a connection");
         loop {
             self.turn += 1;
-            let edge = self.edges[self.turn % self.edges.len()];
+            let edge = self.seat.home.lock().unwrap_or(self.edges[self.turn % self.edges.len()]);
             if let Some(socket) = open(edge, &path, HANDSHAKE_MAX).await {
                 self.seat.seen.lock().returns += 1;
                 return socket;

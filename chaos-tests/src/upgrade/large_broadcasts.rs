@@ -69,6 +69,11 @@ impl Restart {
     async fn perform(self, release: Release, cluster: &mut Cluster, clients: &Clients) {
         println!("{self:?}");
         await_copies(cluster, clients).await;
+        // A connection moves to the node at which its client reconnects. A quarter try any node.
+        if let Some(owner) = self.owner {
+            let most = (0..clients.count()).filter(|number| number % 4 != 0);
+            clients.direct(most, cluster.node(owner).at("edge"));
+        }
         match self.end {
             End::Drain => cluster.stop(self.node).await,
             End::Kill => cluster.take(self.node).kill().await,
