@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use posthorn_runtime::telemetry::Purpose;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
-    AsyncTimer, AsyncUdpSocket, ClientConfig, Endpoint, EndpointConfig, IdleTimeout, Runtime,
-    ServerConfig, TokioRuntime, TransportConfig, VarInt,
+    AsyncTimer, AsyncUdpSocket, ClientConfig, Endpoint, EndpointConfig, IdleTimeout,
+    MtuDiscoveryConfig, Runtime, ServerConfig, TokioRuntime, TransportConfig, VarInt,
 };
 use tokio::time::{Sleep, sleep_until};
 
@@ -20,7 +20,7 @@ use super::common::{Common, Tasks};
 use super::idle_links::QUIET;
 use super::planes::{self, Ids, Place, Plane};
 use super::settings::FabricSettings;
-use super::socket::ForwardingSocket;
+use super::socket::{DATAGRAM_BYTES_MAX, ForwardingSocket};
 use super::udp::Udp;
 
 /// Limits on incoming connections that are not yet handled, and on their buffered bytes. Further
@@ -45,6 +45,13 @@ const CLIENTS_SEND_BYTES: u64 = 64 * 1024 * 1024;
 /// The round-trip time that is assumed before one is measured. The first packet is repeated after three times as long, and
 /// an unfinished connection takes nine times as long to close. QUIC's default is for the internet.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
+
+/// The largest datagram with posts, on a network with jumbo frames. QUIC probes the path for it, and
+/// returns to 1,200 bytes if large datagrams get lost. Ten must fit into one system call of 64 KiB.
+///
+/// The search halves the distance to 1,200 bytes. So on Ethernet it ends at 1,452, which leaves room
+/// for the envelope of a carried datagram.
+const POSTS_DATAGRAM_BYTES_MAX: u16 = 5_250;
 
 /// Streams that a peer may open before it has introduced itself.
 const STRANGERS_STREAMS: u32 = 1;
@@ -157,6 +164,11 @@ pub(super) fn client_config(
     transport
         .max_concurrent_bidi_streams(0_u32.into())
         .keep_alive_interval(Some(settings.keep_alive * if is_quiet { QUIET } else { 1 }));
+    if purpose == Purpose::Posts {
+        let mut discovery = MtuDiscoveryConfig::default();
+        discovery.upper_bound(POSTS_DATAGRAM_BYTES_MAX);
+        transport.mtu_discovery_config(Some(discovery));
+    }
     let mut config = ClientConfig::new(Arc::new(crypto));
     config.transport_config(Arc::new(transport));
     config.initial_dst_cid_provider(Arc::new(move || Plane::of(purpose).first_id(shard)));
@@ -201,6 +213,7 @@ fn endpoint_config(place: Place, reset_seed: &[u8; 32]) -> (EndpointConfig, u64)
     let cid_key = u64::from_le_bytes(cid_key);
     let mut config = EndpointConfig::new(Arc::new(reset_key));
     config.cid_generator(move || Box::new(Ids::new(place, cid_key)));
+    config.max_udp_payload_size(DATAGRAM_BYTES_MAX).expect("QUIC allows this size");
     (config, cid_key)
 }
 

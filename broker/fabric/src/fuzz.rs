@@ -12,7 +12,7 @@ use super::lane::{Answer, Record, RecordDecoder};
 pub fn lane(input: &[u8]) {
     let (mut decoder, mut encoded) = (RecordDecoder::new(1000), BytesMut::new());
     for piece in input.chunks(11) {
-        decoder.push(piece);
+        decoder.push(Bytes::copy_from_slice(piece));
         while let Ok(Some(record)) = decoder.next_record() {
             record.encode(&mut encoded);
         }

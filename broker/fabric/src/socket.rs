@@ -31,7 +31,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Datagrams that wait in an [`Inbox`]. Further ones are lost, and QUIC repeats them.
 const INBOX_MAX: usize = 4096;
 /// The most that an endpoint accepts.
-const DATAGRAM_BYTES_MAX: usize = 1472;
+pub(super) const DATAGRAM_BYTES_MAX: u16 = 5_300;
 
 /// The peers and the key, which the fabric shares with its socket.
 #[derive(Default)]
@@ -149,7 +149,7 @@ impl ForwardingSocket {
         self.metrics.paths.datagrams_handed_over.increment((number != self.place.number).into());
         let (inbox, len) = (&self.routes.inboxes[usize::from(number)], datagram.len());
         let mut datagrams = inbox.datagrams.lock();
-        if datagrams.len() < INBOX_MAX && len <= DATAGRAM_BYTES_MAX {
+        if datagrams.len() < INBOX_MAX && len <= DATAGRAM_BYTES_MAX.into() {
             datagrams.push_back((RecvMeta { len, stride: len, ..*meta }, datagram.to_vec()));
         }
         drop(datagrams);
@@ -234,9 +234,9 @@ impl AsyncUdpSocket for ForwardingSocket {
         self.inner.state.max_gso_segments()
     }
 
-    /// quinn sizes its buffers by this. The kernel joins at most 64 KiB, which is 45 of the largest datagrams.
+    /// quinn sizes its buffers by this. The kernel joins at most 64 KiB.
     fn max_receive_segments(&self) -> usize {
-        self.inner.state.gro_segments().min(45)
+        self.inner.state.gro_segments().min(u16::MAX.div_ceil(DATAGRAM_BYTES_MAX).into())
     }
 
     fn may_fragment(&self) -> bool {

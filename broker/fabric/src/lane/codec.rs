@@ -13,6 +13,8 @@
 //! * A length is checked before any byte of the body is stored.
 //! * A body owns exactly its memory, so that keeping it does not keep a larger buffer alive.
 
+use std::collections::VecDeque;
+
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Answer, LaneBroken};
@@ -25,9 +27,6 @@ const RECEIVED: u8 = 5;
 
 const SHORT_BYTES: usize = 1 + 8;
 const LONG_BYTES: usize = 1 + 8 + 4;
-
-/// A decoder whose buffer has grown beyond this size frees it once the buffer is empty.
-const BUFFER_KEPT_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Record {
@@ -45,102 +44,105 @@ pub(crate) enum Record {
     Received(u64),
 }
 
-/// Splits received bytes into records.
+/// Splits received bytes into records. It copies each body once, into its final buffer.
 #[derive(Debug)]
 pub(crate) struct RecordDecoder {
-    /// Bounded: holds less than one record, plus the bytes pushed since the last record was taken.
-    buffer: BytesMut,
+    /// The received parts of the next record.
+    header: Vec<u8>,
+    body: Vec<u8>,
+    /// Bounded: holds the bytes pushed since the last record was taken.
+    pieces: VecDeque<Bytes>,
     body_bytes_max: usize,
 }
 
 impl Record {
     pub(crate) fn encode(&self, buffer: &mut BytesMut) {
-        match self {
-            Record::Frame { sequence, body } => encode_long(buffer, FRAME, *sequence, body),
-            Record::Seen(answers) => encode_short(buffer, SEEN, *answers),
-            Record::Answer { sequence, answer: Answer::Given(body) } => {
-                encode_long(buffer, ANSWER, *sequence, body);
-            }
-            Record::Answer { sequence, answer: Answer::Abandoned } => {
-                encode_short(buffer, ABANDONED, *sequence);
-            }
-            Record::Received(sequence) => encode_short(buffer, RECEIVED, *sequence),
+        if let Some(body) = self.encode_header(buffer) {
+            buffer.extend_from_slice(body);
         }
+    }
+
+    /// Returns the body that must follow.
+    pub(crate) fn encode_header(&self, buffer: &mut BytesMut) -> Option<&Bytes> {
+        let (kind, number, body) = match self {
+            Record::Frame { sequence, body } => (FRAME, sequence, Some(body)),
+            Record::Seen(answers) => (SEEN, answers, None),
+            Record::Answer { sequence, answer: Answer::Given(body) } => {
+                (ANSWER, sequence, Some(body))
+            }
+            Record::Answer { sequence, answer: Answer::Abandoned } => (ABANDONED, sequence, None),
+            Record::Received(sequence) => (RECEIVED, sequence, None),
+        };
+        buffer.put_u8(kind);
+        buffer.put_u64(*number);
+        // Bodies over the limit are rejected before they get here. The limit fits into four bytes.
+        buffer.put_u32(u32::try_from(body?.len()).unwrap_or(u32::MAX));
+        body
     }
 }
 
 impl RecordDecoder {
     pub(crate) fn new(body_bytes_max: usize) -> RecordDecoder {
-        RecordDecoder { buffer: BytesMut::new(), body_bytes_max }
+        RecordDecoder {
+            header: Vec::new(),
+            body: Vec::new(),
+            pieces: VecDeque::new(),
+            body_bytes_max,
+        }
     }
 
-    pub(crate) fn push(&mut self, bytes: &[u8]) {
-        self.buffer.extend_from_slice(bytes);
+    pub(crate) fn push(&mut self, piece: Bytes) {
+        if !piece.is_empty() {
+            self.pieces.push_back(piece);
+        }
     }
 
     /// Returns the next record if it has arrived completely.
     pub(crate) fn next_record(&mut self) -> Result<Option<Record>, LaneBroken> {
-        let Some(kind) = self.buffer.first() else {
-            if self.buffer.capacity() > BUFFER_KEPT_BYTES {
-                self.buffer = BytesMut::new();
-            }
+        let RecordDecoder { header, body, pieces, .. } = self;
+        let Some(&kind) = header.first().or_else(|| pieces.front()?.first()) else {
             return Ok(None);
         };
-        match *kind {
-            FRAME => {
-                let frame = |sequence, body| Record::Frame { sequence, body };
-                Ok(self.long()?.map(|(sequence, body)| frame(sequence, body)))
-            }
-            ANSWER => {
-                let answer =
-                    |sequence, body| Record::Answer { sequence, answer: Answer::Given(body) };
-                Ok(self.long()?.map(|(sequence, body)| answer(sequence, body)))
-            }
-            SEEN => Ok(self.short().map(Record::Seen)),
-            RECEIVED => Ok(self.short().map(Record::Received)),
-            ABANDONED => Ok(self
-                .short()
-                .map(|sequence| Record::Answer { sequence, answer: Answer::Abandoned })),
-            _ => Err(LaneBroken("unknown record type")),
+        let header_bytes = match kind {
+            FRAME | ANSWER => LONG_BYTES,
+            SEEN | ABANDONED | RECEIVED => SHORT_BYTES,
+            _ => return Err(LaneBroken("unknown record type")),
+        };
+        if !fill(header, header_bytes, pieces) {
+            return Ok(None);
         }
-    }
-
-    fn short(&mut self) -> Option<u64> {
-        let mut header = self.buffer.get(1..SHORT_BYTES)?;
-        let number = header.get_u64();
-        self.buffer.advance(SHORT_BYTES);
-        Some(number)
-    }
-
-    fn long(&mut self) -> Result<Option<(u64, Bytes)>, LaneBroken> {
-        let Some(mut header) = self.buffer.get(1..LONG_BYTES) else { return Ok(None) };
-        let sequence = header.get_u64();
-        let length = header.get_u32() as usize;
+        let mut fields = &header[1..];
+        let sequence = fields.get_u64();
+        let length = fields.try_get_u32().unwrap_or(0) as usize;
         if length > self.body_bytes_max {
             return Err(LaneBroken("the body exceeds the size limit"));
         }
-        let Some(body) = self.buffer.get(LONG_BYTES..LONG_BYTES + length) else {
+        if !fill(body, length, pieces) {
             return Ok(None);
-        };
-        let body = Bytes::copy_from_slice(body);
-        self.buffer.advance(LONG_BYTES + length);
-        Ok(Some((sequence, body)))
+        }
+        header.clear();
+        let body = Bytes::from(std::mem::take(body));
+        Ok(Some(match kind {
+            FRAME => Record::Frame { sequence, body },
+            ANSWER => Record::Answer { sequence, answer: Answer::Given(body) },
+            ABANDONED => Record::Answer { sequence, answer: Answer::Abandoned },
+            SEEN => Record::Seen(sequence),
+            _ => Record::Received(sequence),
+        }))
     }
 }
 
-fn encode_short(buffer: &mut BytesMut, kind: u8, number: u64) {
-    buffer.put_u8(kind);
-    buffer.put_u64(number);
-}
-
-fn encode_long(buffer: &mut BytesMut, kind: u8, sequence: u64, body: &Bytes) {
-    // Bodies over the limit are rejected before they get here. The limit fits into four bytes.
-    let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
-    buffer.reserve(LONG_BYTES + body.len());
-    buffer.put_u8(kind);
-    buffer.put_u64(sequence);
-    buffer.put_u32(length);
-    buffer.extend_from_slice(body);
+/// Moves bytes to `part` until it has this length. False if there are too few.
+fn fill(part: &mut Vec<u8>, length: usize, pieces: &mut VecDeque<Bytes>) -> bool {
+    part.reserve_exact(length - part.len());
+    while part.len() < length {
+        let Some(piece) = pieces.front_mut() else { return false };
+        let taken = piece.len().min(length - part.len());
+        part.extend_from_slice(&piece[..taken]);
+        piece.advance(taken);
+        pieces.pop_front_if(|piece| piece.is_empty());
+    }
+    true
 }
 
 #[cfg(test)]
@@ -175,7 +177,7 @@ mod tests {
             let mut decoder = RecordDecoder::new(40);
             let mut decoded = Vec::new();
             for piece in wire.chunks(cut) {
-                decoder.push(piece);
+                decoder.push(Bytes::copy_from_slice(piece));
                 while let Some(record) = decoder.next_record().unwrap() {
                     decoded.push(record);
                 }
@@ -186,7 +188,7 @@ mod tests {
         #[test]
         fn random_bytes_never_cause_a_panic(bytes: Vec<u8>) {
             let mut decoder = RecordDecoder::new(40);
-            decoder.push(&bytes);
+            decoder.push(bytes.into());
             while let Ok(Some(_)) = decoder.next_record() {}
         }
     }
@@ -194,14 +196,14 @@ mod tests {
     #[test]
     fn a_length_over_the_limit_is_rejected_before_the_body_arrives() {
         let mut decoder = RecordDecoder::new(40);
-        decoder.push(&[FRAME, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 41]);
+        decoder.push(vec![FRAME, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 41].into());
         assert_eq!(decoder.next_record(), Err(LaneBroken("the body exceeds the size limit")));
     }
 
     #[test]
     fn an_unknown_record_type_is_rejected() {
         let mut decoder = RecordDecoder::new(40);
-        decoder.push(&[9]);
+        decoder.push(vec![9].into());
         assert_eq!(decoder.next_record(), Err(LaneBroken("unknown record type")));
     }
 }

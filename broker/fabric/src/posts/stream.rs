@@ -10,6 +10,10 @@ use super::super::wire::CloseCode;
 /// lanes to take turns.
 const BATCH_BYTES: usize = 64 * 1024;
 
+/// A larger body is not copied into its batch. QUIC searches a stream's chunks for each packet, so
+/// they must be few.
+const COPIED_BYTES_MAX: usize = 8 * 1024;
+
 /// Chunks read from the stream at once. A chunk is at most a datagram.
 const PIECES_MAX: usize = 64;
 
@@ -17,7 +21,7 @@ pub(super) struct LaneStream {
     send: SendStream,
     recv: RecvStream,
     /// Written completely before the next batch is filled.
-    outgoing: Bytes,
+    outgoing: Vec<Bytes>,
     batch: BytesMut,
     pieces: Box<[Bytes; PIECES_MAX]>,
     pieces_count: usize,
@@ -50,8 +54,9 @@ impl LaneStream {
         LaneStream {
             send,
             recv,
-            outgoing: Bytes::new(),
-            batch: BytesMut::new(),
+            outgoing: Vec::new(),
+            // Each later buffer gets at least this capacity, too.
+            batch: BytesMut::with_capacity(1024),
             pieces: Box::new([const { Bytes::new() }; PIECES_MAX]),
             pieces_count: 0,
             decoder: RecordDecoder::new(body_bytes_max),
@@ -60,8 +65,7 @@ impl LaneStream {
 
     /// Waits for the next event. Cancel safe.
     pub(super) async fn event(&mut self) -> StreamEvent {
-        let outgoing = std::slice::from_mut(&mut self.outgoing);
-        let is_writing = !outgoing[0].is_empty();
+        let is_writing = !self.outgoing.is_empty();
         tokio::select! {
             read = self.recv.read_chunks(&mut self.pieces[..]) => match read {
                 Ok(Some(count)) => {
@@ -71,8 +75,11 @@ impl LaneStream {
                 Ok(None) => StreamEvent::Lost(StreamLost::Ended),
                 Err(error) => StreamEvent::Lost(error.into()),
             },
-            written = self.send.write_chunks(outgoing), if is_writing => match written {
-                Ok(written) => StreamEvent::Written(written.bytes),
+            written = self.send.write_chunks(&mut self.outgoing), if is_writing => match written {
+                Ok(written) => {
+                    self.outgoing.drain(..written.chunks);
+                    StreamEvent::Written(written.bytes)
+                }
                 Err(error) => StreamEvent::Lost(error.into()),
             },
         }
@@ -83,8 +90,7 @@ impl LaneStream {
         let mut bytes = 0;
         for piece in &mut self.pieces[..self.pieces_count] {
             bytes += piece.len();
-            self.decoder.push(piece);
-            *piece = Bytes::new();
+            self.decoder.push(std::mem::take(piece));
         }
         self.pieces_count = 0;
         bytes
@@ -99,12 +105,21 @@ impl LaneStream {
         if !self.outgoing.is_empty() {
             return;
         }
-        while self.batch.len() < BATCH_BYTES
+        let mut chunks_bytes = 0;
+        while chunks_bytes + self.batch.len() < BATCH_BYTES
             && let Some(record) = next()
         {
-            record.encode(&mut self.batch);
+            let Some(body) = record.encode_header(&mut self.batch) else { continue };
+            if body.len() <= COPIED_BYTES_MAX {
+                self.batch.extend_from_slice(body);
+            } else {
+                chunks_bytes += self.batch.len() + body.len();
+                self.outgoing.extend([self.batch.split().freeze(), body.clone()]);
+            }
         }
-        self.outgoing = self.batch.split().freeze();
+        if !self.batch.is_empty() {
+            self.outgoing.push(self.batch.split().freeze());
+        }
     }
 
     /// Ends the stream in both directions.

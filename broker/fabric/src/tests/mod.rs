@@ -1,6 +1,7 @@
 //! Tests of the whole fabric over loopback: nodes with real sockets and their own certificates.
 
 mod calls;
+mod datagram_sizes;
 mod faults;
 mod lanes;
 mod relay;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
@@ -22,6 +22,8 @@ struct State {
     leads_to: Mutex<SocketAddr>,
     senders: Mutex<Vec<SocketAddr>>,
     is_cut: AtomicBool,
+    bytes_max: AtomicUsize,
+    largest: AtomicUsize,
     lost_permille: AtomicU64,
     doubled_permille: AtomicU64,
     damaged_permille: AtomicU64,
@@ -36,6 +38,8 @@ impl Relay {
             leads_to: Mutex::new(leads_to),
             senders: Mutex::default(),
             is_cut: AtomicBool::new(false),
+            bytes_max: AtomicUsize::new(DATAGRAM_BYTES_MAX),
+            largest: AtomicUsize::new(0),
             lost_permille: AtomicU64::new(0),
             doubled_permille: AtomicU64::new(0),
             damaged_permille: AtomicU64::new(0),
@@ -56,6 +60,16 @@ impl Relay {
 
     pub(super) fn cut(&self, is_cut: bool) {
         self.state.is_cut.store(is_cut, Ordering::Relaxed);
+    }
+
+    /// Larger datagrams vanish without a report.
+    pub(super) fn narrow(&self, bytes_max: usize) {
+        self.state.bytes_max.store(bytes_max, Ordering::Relaxed);
+    }
+
+    /// The size of the largest datagram that has passed since the last call.
+    pub(super) fn take_largest(&self) -> usize {
+        self.state.largest.swap(0, Ordering::Relaxed)
     }
 
     pub(super) fn degrade(&self, lost: u64, doubled: u64, damaged: u64) {
@@ -85,6 +99,10 @@ impl State {
     }
 
     async fn pass(&self, datagram: &mut [u8], socket: &UdpSocket, to: SocketAddr) {
+        if datagram.len() > self.bytes_max.load(Ordering::Relaxed) {
+            return;
+        }
+        self.largest.fetch_max(datagram.len(), Ordering::Relaxed);
         let (times, is_damaged) = self.fate();
         if is_damaged && let Ok(length) = u64::try_from(datagram.len()) {
             datagram[self.below(length) as usize] ^= 1;
