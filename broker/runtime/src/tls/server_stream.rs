@@ -4,7 +4,7 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -18,9 +18,9 @@ use rustls::{CommonState, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
-/// How much is received or sent at a time.
-const BATCH_BYTES: usize = 32 * 1024;
-/// A batch contains two records at most. This is more than they and an update of the keys add.
+/// How much is received or sent at a time: 32 KiB of payload, and its framing.
+const BATCH_BYTES: usize = 33 * 1024;
+/// A part of a batch has three records at most. This is more than they and an update of the keys add.
 const OVERHEAD_BYTES: usize = 128;
 /// A record is smaller, but a handshake message can consist of several.
 const UNFINISHED_BYTES_MAX: usize = 64 * 1024;
@@ -245,19 +245,35 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsStream<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(data)])
+    }
+
+    /// The parts share a system call, but not their records. So `is_write_vectored` stays false, and
+    /// libraries join their small parts.
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         ready!(self.poll_send(cx))?;
         self.unsent = UNSENT.take();
-        let batch = &data[..data.len().min(BATCH_BYTES)];
-        self.encrypt(Output::Data(batch))?;
+        let mut taken = 0;
+        for part in parts {
+            let part = &part[..part.len().min(BATCH_BYTES - taken)];
+            if !part.is_empty() {
+                self.encrypt(Output::Data(part))?;
+                taken += part.len();
+            }
+        }
         // The rest is sent by the next call.
         if let Poll::Ready(Err(error)) = self.poll_send(cx) {
             return Poll::Ready(Err(error));
         }
-        Poll::Ready(Ok(batch.len()))
+        Poll::Ready(Ok(taken))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -309,6 +325,8 @@ fn append<E: Into<Unwritten>>(
 ) -> io::Result<()> {
     let start = buffer.len();
     loop {
+        // Doubling would waste memory for each client that does not read.
+        buffer.reserve_exact(room);
         buffer.resize(start + room, 0);
         let written = write(&mut buffer[start..]).map_err(E::into);
         buffer.truncate(start + *written.as_ref().unwrap_or(&0));

@@ -143,6 +143,18 @@ async fn data_passes_in_pieces_of_any_size_while_keys_change() {
 }
 
 #[tokio::test]
+async fn a_header_and_its_payload_are_written_together_up_to_a_limit() {
+    let (mut server, mut client) = connected().await;
+    let parts = [vec![1; 4], vec![], vec![2; 32 * 1024], vec![3; 32 * 1024], vec![4]];
+    let slices: Vec<_> = parts.iter().map(|part| std::io::IoSlice::new(part)).collect();
+    let written = server.write_vectored(&slices).await.unwrap();
+    assert_eq!(written, 33 * 1024);
+    let mut received = Vec::new();
+    tokio::try_join!(server.shutdown(), client.read_to_end(&mut received)).unwrap();
+    assert!(received == parts.concat()[..written]);
+}
+
+#[tokio::test]
 async fn a_client_that_disappears_is_not_one_that_has_ended() {
     let (mut server, client) = connected().await;
     drop(client);
