@@ -145,7 +145,7 @@ fn outgoing<'e>(event: &Event<'e>) -> Outgoing<'e> {
             json("sys.disconnected", "disconnected", reason)
         }
         Event::Message(message) => {
-            let body = || String::from_utf8_lossy(&message.message.payload).into_owned();
+            let body = || message.message.as_text().into_owned();
             match message.route_key {
                 RouteKey::CONNECTED => json("sys.connected", "connected", body()),
                 // The handlers' libraries pass only a user's events on. No client can use this name.

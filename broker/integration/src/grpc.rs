@@ -193,9 +193,7 @@ fn request_of(event: &Event<'_>) -> HandleEventRequest {
         }
         Event::Message(message) => {
             let payload = match message.message.kind {
-                MessageKind::Text => {
-                    Payload::Text(String::from_utf8_lossy(&message.message.payload).into_owned())
-                }
+                MessageKind::Text => Payload::Text(message.message.as_text().into_owned()),
                 MessageKind::Binary => Payload::Binary(message.message.payload.clone()),
             };
             let wire = MessageEvent {

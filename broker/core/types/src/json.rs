@@ -81,6 +81,26 @@ pub fn parse_nested(text: &str, depth: u32) -> Result<Value<'_>, NotJson> {
     if cursor.at == text.len() { Ok(value) } else { Err(NotJson) }
 }
 
+/// Parses a text that consists of one object, and visits its members in the same pass. So a text
+/// that is rejected may have had visits, too.
+pub fn parse_members<'a>(
+    text: &'a str,
+    mut visit: impl FnMut(Quoted<'a>, Value<'a>),
+) -> Result<(), NotJson> {
+    let mut cursor = Cursor { text, at: 0 };
+    cursor.skip_space();
+    if cursor.peek() != Some(b'{') {
+        return Err(NotJson);
+    }
+    let mut more = cursor.open(b'}', 0)?;
+    while more {
+        visit(cursor.name()?, cursor.value(1)?);
+        more = cursor.another(b'}')?;
+    }
+    cursor.skip_space();
+    if cursor.at == text.len() { Ok(()) } else { Err(NotJson) }
+}
+
 /// The value at a path. None if the text is JSON but has no value there.
 pub fn find<'a>(text: &'a str, path: &[Key]) -> Result<Option<Value<'a>>, NotJson> {
     let mut cursor = Cursor { text, at: 0 };

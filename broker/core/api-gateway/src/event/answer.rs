@@ -11,11 +11,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use posthorn_types::connection::message::Message;
-use posthorn_types::json::{self, Kind, Value};
+use posthorn_types::json::{self, Kind, NotJson, Value};
 
 use crate::route::stringify::stringify;
-
-const OPTIONAL_MEMBERS: [&str; 4] = ["headers", "multiValueHeaders", "body", "isBase64Encoded"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
@@ -53,10 +51,6 @@ impl Answer {
     /// `status_default` applies if the response has no status. Without it, that is an error.
     pub fn parse(bytes: &[u8], status_default: Option<u16>) -> Result<Answer, AnswerError> {
         let text = str::from_utf8(bytes).map_err(|_| AnswerError::NotAnObject)?;
-        let answer = json::parse(text).map_err(|_| AnswerError::NotAnObject)?;
-        if answer.kind() != Kind::Object {
-            return Err(AnswerError::NotAnObject);
-        }
         let AnswerFields {
             status_code,
             headers,
@@ -64,13 +58,12 @@ impl Answer {
             body,
             is_base64_encoded,
             has_misplaced_header,
-        } = AnswerFields::of(answer);
+            may_name_status,
+        } = AnswerFields::of(text).map_err(|_| AnswerError::NotAnObject)?;
         if has_misplaced_header && status_default.is_none() {
             return Err(AnswerError::MisplacedHeader);
         }
-        let is_optional = |name: &str| OPTIONAL_MEMBERS.contains(&name);
-        if status_default.is_none() && answer.members().all(|(name, _)| is_optional(&name.decode()))
-        {
+        if status_default.is_none() && !may_name_status {
             return Err(AnswerError::OnlyStatusMissing);
         }
         Ok(Answer {
@@ -91,23 +84,31 @@ struct AnswerFields<'a> {
     body: Option<Value<'a>>,
     is_base64_encoded: Option<Value<'a>>,
     has_misplaced_header: bool,
+    /// It has a member besides the optional ones.
+    may_name_status: bool,
 }
 
 impl<'a> AnswerFields<'a> {
-    fn of(answer: Value<'a>) -> AnswerFields<'a> {
+    fn of(text: &'a str) -> Result<AnswerFields<'a>, NotJson> {
         let mut members = AnswerFields::default();
-        for (name, value) in answer.members() {
+        json::parse_members(text, |name, value| {
             let value = Some(value).filter(|value| value.kind() != Kind::Null);
             match &*name.decode() {
-                "statusCode" => members.status_code = value,
+                "statusCode" => {
+                    members.status_code = value;
+                    members.may_name_status = true;
+                }
                 "headers" => members.headers = value,
                 "multiValueHeaders" => members.multi_value_headers = value,
                 "body" => members.body = value,
                 "isBase64Encoded" => members.is_base64_encoded = value,
-                other => members.has_misplaced_header |= holds_own_header(other, value),
+                other => {
+                    members.has_misplaced_header |= holds_own_header(other, value);
+                    members.may_name_status = true;
+                }
             }
-        }
-        members
+        })?;
+        Ok(members)
     }
 }
 

@@ -242,11 +242,13 @@ impl<'a> MessageEvent<'a> {
     pub fn to_json(&self) -> Vec<u8> {
         let MessageEvent { message, stage_variables, .. } = *self;
         let (body, is_base64_encoded) = match message.kind {
-            MessageKind::Text => (String::from_utf8_lossy(&message.payload), false),
+            MessageKind::Text => (message.as_text(), false),
             MessageKind::Binary => (STANDARD.encode(&message.payload).into(), true),
         };
         let event = ProxyEvent::new(self.context(), stage_variables);
-        json(&ProxyEvent { body: Some(body), is_base64_encoded, ..event })
+        // A body of JSON grows by the escapes of its quotes.
+        let capacity = USUAL_BYTES + body.len() + body.len() / 4;
+        json_within(capacity, &ProxyEvent { body: Some(body), is_base64_encoded, ..event })
     }
 
     fn context(&self) -> RequestContext<'a> {
@@ -318,7 +320,11 @@ impl<'a> ProxyEvent<'a> {
 }
 
 fn json(event: &impl Serialize) -> Vec<u8> {
-    let mut text = Vec::with_capacity(USUAL_BYTES);
+    json_within(USUAL_BYTES, event)
+}
+
+fn json_within(capacity: usize, event: &impl Serialize) -> Vec<u8> {
+    let mut text = Vec::with_capacity(capacity);
     serde_json::to_writer(&mut text, event).expect(JSON);
     text
 }

@@ -82,7 +82,7 @@ impl<'a> Facts<'a> {
 /// The body as text: base64 if it is binary.
 pub(super) fn text_of(message: &Message) -> Cow<'_, str> {
     match message.kind {
-        MessageKind::Text => String::from_utf8_lossy(&message.payload),
+        MessageKind::Text => message.as_text(),
         MessageKind::Binary => STANDARD.encode(&message.payload).into(),
     }
 }

@@ -1,5 +1,6 @@
 //! WebSocket messages between clients and backends.
 
+use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
@@ -52,6 +53,11 @@ impl Message {
 
     pub fn binary(payload: impl Into<Bytes>) -> Message {
         Message::new(MessageKind::Binary, payload)
+    }
+
+    /// The payload of a text message.
+    pub fn as_text(&self) -> Cow<'_, str> {
+        crate::text::lossy(&self.payload)
     }
 
     /// The bytes that a queue with this message must count.

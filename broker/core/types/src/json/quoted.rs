@@ -20,7 +20,10 @@ impl<'a> Quoted<'a> {
         }
         let mut decoded = String::with_capacity(self.raw.len());
         let mut rest = self.raw;
-        while let Some(at) = rest.find('\\') {
+        // Escapes are often a few bytes apart, where `find` is slow.
+        while let at = plain_end(rest.as_bytes(), 0)
+            && at < rest.len()
+        {
             decoded.push_str(&rest[..at]);
             let (character, after) = unescape(&rest[at + 1..]);
             decoded.push(character);
@@ -40,6 +43,7 @@ impl<'a> Quoted<'a> {
 /// Checks eight bytes at a time. A byte of `word - LOW * n` has its high bit set if the byte of
 /// `word` is below `n`, or if a lower byte borrowed from it. The latter cannot happen before the
 /// first hit.
+#[inline]
 pub fn plain_end(bytes: &[u8], start: usize) -> usize {
     const LOW: u64 = 0x0101_0101_0101_0101;
     const HIGH: u64 = LOW << 7;
@@ -60,6 +64,7 @@ pub fn plain_end(bytes: &[u8], start: usize) -> usize {
 }
 
 /// The position after an escape. `at` is the position after its backslash.
+#[inline]
 pub(super) fn escape_end(bytes: &[u8], at: usize) -> Result<usize, NotJson> {
     match bytes.get(at) {
         Some(b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't') => Ok(at + 1),
