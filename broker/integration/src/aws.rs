@@ -8,7 +8,7 @@ use http_body_util::Full;
 use hyper::{Method, Request, Uri};
 use posthorn_api_gateway::mapping::aws_service::{ServiceUri, is_host_of_aws};
 use posthorn_api_gateway::mapping::parameters::Mapped;
-use posthorn_auth::sigv4::{self, Scope};
+use posthorn_auth::sigv4::{self, DayKeys, Scope};
 use posthorn_base::clock::epoch_ms;
 use posthorn_config::aws::{AwsSettings, Credentials};
 
@@ -23,6 +23,7 @@ use crate::{CallError, not_mapped};
 pub struct AwsClient {
     http: HttpClient,
     role: Arc<Role>,
+    day_keys: Arc<DayKeys>,
     pub(super) settings: Arc<AwsSettings>,
 }
 
@@ -43,7 +44,8 @@ impl AwsClient {
         settings: Arc<AwsSettings>,
         egress: &EgressPolicy,
     ) -> AwsClient {
-        AwsClient { http, role: Arc::new(Role::new(settings.region.clone(), egress)), settings }
+        let role = Arc::new(Role::new(settings.region.clone(), egress));
+        AwsClient { http, role, day_keys: Arc::default(), settings }
     }
 
     pub(super) async fn send(&self, request: AwsRequest<'_>) -> Result<HttpAnswer, CallError> {
@@ -59,7 +61,7 @@ impl AwsClient {
             secret_access_key: credentials.secret_access_key(),
             session_token: credentials.session_token(),
         });
-        let signed = AwsClient::signed(request, keys.or(of_role).as_ref());
+        let signed = self.signed(request, keys.or(of_role).as_ref());
         let mut request = signed.map_err(|error| refused(&error))?;
         let span = caller.trace.begin_http(&mut request, true);
         let answered = self.http.call(request, caller).await;
@@ -68,6 +70,7 @@ impl AwsClient {
     }
 
     fn signed(
+        &self,
         request: AwsRequest<'_>,
         credentials: Option<&sigv4::Credentials<'_>>,
     ) -> hyper::http::Result<Request<Full<Bytes>>> {
@@ -85,7 +88,7 @@ impl AwsClient {
                 headers: &headers,
                 body: &body,
             };
-            signature = sigv4::sign(&signed, credentials, &scope, epoch_ms());
+            signature = sigv4::sign_with(&self.day_keys, &signed, credentials, &scope, epoch_ms());
         }
         let mut request =
             Request::builder().method(method).uri(&uri).header("user-agent", USER_AGENT);

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use http_body_util::Full;
 use hyper::{HeaderMap, Request, Uri};
 use parking_lot::Mutex;
@@ -49,6 +50,14 @@ pub struct IssuerKeys {
     fault: Mutex<String>,
     /// The keys to use if a fetch fails.
     kept: Mutex<Option<KeySet>>,
+}
+
+/// A token with a valid signature. Its claims are not checked.
+#[derive(Debug)]
+pub struct Signed {
+    pub claims: Claims,
+    /// The result of the fetch whose keys have verified it.
+    keys: Weak<KeySet>,
 }
 
 /// The reason why a token is rejected.
@@ -102,11 +111,17 @@ impl IssuerKeys {
         rules: &Rules,
         now_s: u64,
     ) -> Result<Claims, NotVerified> {
-        Ok(self.verify(token).await?.accept(rules, now_s)?)
+        Ok(self.verify(token).await?.claims.accept(rules, now_s)?)
+    }
+
+    /// Whether the keys that have verified a token are still those that would verify it now.
+    pub fn confirms(self: &Arc<IssuerKeys>, signed: &Signed) -> bool {
+        let current = self.follow(KeyCache::ask).now_or_never().flatten();
+        current.is_some_and(|keys| Arc::as_ptr(&keys) == signed.keys.as_ptr())
     }
 
     /// Returns the token's claims, if this issuer signed it.
-    async fn verify(self: &Arc<IssuerKeys>, token: &str) -> Result<Claims, NotVerified> {
+    pub async fn verify(self: &Arc<IssuerKeys>, token: &str) -> Result<Signed, NotVerified> {
         let no_keys =
             || NotVerified::NoKeys(Box::new(self.source.clone()), self.fault.lock().clone());
         let keys = self.follow(|cache, now| cache.ask(now)).await.ok_or_else(no_keys)?;
@@ -117,9 +132,9 @@ impl IssuerKeys {
             {
                 let newer = self.follow(|cache, now| cache.ask_for_newer(now, &keys)).await;
                 let newer = newer.ok_or(error)?;
-                Ok(jwt::verify(token, &newer)?)
+                Ok(Signed { claims: jwt::verify(token, &newer)?, keys: Arc::downgrade(&newer) })
             }
-            verified => Ok(verified?),
+            verified => Ok(Signed { claims: verified?, keys: Arc::downgrade(&keys) }),
         }
     }
 

@@ -192,6 +192,34 @@ async fn streams_end_when_the_key_of_their_valid_jwt_is_withdrawn() {
     assert_eq!(streams.ends().await, [Code::Unauthenticated; 4]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_remembered_jwt_ends_with_its_rule_and_with_its_key() {
+    let key = SigningKey::new("1");
+    let cluster = start_with_key(&key).await;
+    let admin = cluster.admin(0).await;
+    let call = async |token: &str| {
+        let called = admin.clone().get_cluster(authorized(token, GetClusterRequest {})).await;
+        called.map_or_else(|status| status.code(), |_| Code::Ok)
+    };
+    let token = jwt(&key, 600);
+    assert_eq!([call(&token).await, call(&token).await], [Code::Ok; 2]);
+    assert_eq!(call(&jwt(&SigningKey::new("1"), 600)).await, Code::Unauthenticated);
+
+    reload(&cluster, "audience: [posthorn]", "audience: [another]").await;
+    assert_eq!(call(&token).await, Code::Unauthenticated);
+    reload(&cluster, "audience: [another]", "audience: [posthorn]").await;
+    assert_eq!([call(&token).await, call(&token).await], [Code::Ok; 2]);
+
+    // A token with an unknown key makes the node read the file at once.
+    let next = SigningKey::new("2");
+    std::fs::write(cluster.folder().join("keys.json"), key_set(&[&next]).to_string()).unwrap();
+    eventually("the next key", || async {
+        (call(&jwt(&next, 600)).await == Code::Ok).then_some(())
+    })
+    .await;
+    assert_eq!(call(&token).await, Code::Unauthenticated);
+}
+
 impl Streams {
     async fn open(cluster: &Cluster, token: &str) -> Streams {
         let mut client = cluster.client(0).await;

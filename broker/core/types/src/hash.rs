@@ -66,7 +66,9 @@ fn digit(character: u8) -> Result<u8, NotASha256> {
 
 impl fmt::Display for Sha256 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        const DIGITS: &[u8; 16] = b"0123456789abcdef";
+        let pairs = self.0.map(|byte| [byte >> 4, byte & 15].map(|half| DIGITS[usize::from(half)]));
+        f.write_str(str::from_utf8(pairs.as_flattened()).map_err(|_| fmt::Error)?)
     }
 }
 

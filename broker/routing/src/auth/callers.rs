@@ -9,7 +9,9 @@
 //! * An open call is authenticated again after each reload: see [`OpenCall`].
 
 mod caller;
+mod signed_tokens;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,17 +21,19 @@ use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use posthorn_auth::jwt::{self, Claims};
 use posthorn_auth::principal::{Principal, Principals, bearer_token};
+use posthorn_auth::sigv4::DayKeys;
 use posthorn_auth::throttle::{Throttle, TokenBucket};
 use posthorn_base::clock;
 use posthorn_config::jwt::JwtSettings;
 use posthorn_config::node::ApiSettings;
 use posthorn_config::principals::{JwtRule, PrincipalSettings};
-use posthorn_integration::key_sets::{IssuerKeys, KeySets, NotVerified};
+use posthorn_integration::key_sets::{IssuerKeys, KeySets, NotVerified, Signed};
 use tokio::sync::{Semaphore, watch};
 use tracing::warn;
 
 use crate::auth::callers::caller::{AcceptedJwt, Budget, Rights};
 pub use crate::auth::callers::caller::{Caller, Denial, DenialLog, Denied};
+use crate::auth::callers::signed_tokens::SignedTokens;
 
 /// Maximum number of calls that wait for the keys of one issuer, because anyone can name an issuer.
 /// Further calls get an error that asks them to retry.
@@ -48,6 +52,8 @@ pub struct Known {
     principals: Principals,
     budgets: BTreeMap<Arc<str>, Arc<Budget>>,
     issuers: Vec<Issuer>,
+    signed_tokens: SignedTokens,
+    day_keys: DayKeys,
     /// Anyone may call without a credential. A reload can turn this off, but never on.
     is_anonymous: bool,
     /// Whether other machines can reach the API.
@@ -115,6 +121,8 @@ impl Callers {
             principals: Principals::default(),
             budgets: BTreeMap::new(),
             issuers: Vec::new(),
+            signed_tokens: SignedTokens::default(),
+            day_keys: DayKeys::default(),
             is_anonymous: api.allow_anonymous,
             is_exposed: !api.listen.ip().is_loopback(),
         };
@@ -152,6 +160,11 @@ impl Callers {
 impl OpenCall {
     pub fn caller(&self) -> &Caller {
         &self.caller
+    }
+
+    /// False if there was a reload since the caller was last authenticated.
+    pub fn is_current(&self) -> bool {
+        !self.reloads.has_changed().unwrap_or(false)
     }
 
     /// Keeps the caller's rights up to date. Returns when its credential is no longer accepted, or when it has lost a
@@ -217,6 +230,8 @@ impl Known {
             principals: principals.clone(),
             budgets: throttles.iter().map(budget).collect(),
             issuers: issuers_of(principals, jwt_rules, key_sets),
+            signed_tokens: SignedTokens::default(),
+            day_keys: DayKeys::default(),
             is_anonymous: self.is_anonymous && api.allow_anonymous,
             is_exposed: self.is_exposed,
         }
@@ -232,6 +247,10 @@ impl Known {
 
     pub fn principals(&self) -> &Principals {
         &self.principals
+    }
+
+    pub fn day_keys(&self) -> &DayKeys {
+        &self.day_keys
     }
 
     /// The anonymous caller, if the API needs no credential.
@@ -270,35 +289,46 @@ impl Known {
         certified: Option<&Certified>,
         earlier: Option<&AcceptedJwt>,
     ) -> Result<Rights, Unauthenticated> {
-        match (token_of(headers), certified) {
-            (Some(token), _) => self.by_token(token, earlier).await,
-            (None, Some(Certified(names))) if !headers.contains_key(header::AUTHORIZATION) => {
+        match (headers.get(header::AUTHORIZATION), certified) {
+            (Some(authorization), _) => self.by_token(authorization, earlier).await,
+            (None, Some(Certified(names))) => {
                 let mut names = names.iter();
                 let found = names.find_map(|name| self.principals.with_certificate_name(name));
                 found.map(|one| self.rights(one)).ok_or(Unauthenticated::Missing)
             }
-            (None, _) => Err(Unauthenticated::Missing),
+            (None, None) => Err(Unauthenticated::Missing),
         }
     }
 
     async fn by_token(
         &self,
-        token: &str,
+        authorization: &HeaderValue,
         earlier: Option<&AcceptedJwt>,
     ) -> Result<Rights, Unauthenticated> {
-        if let Some(principal) = self.principals.with_token(token) {
-            return Ok(self.rights(principal));
-        }
-        let Some(named) = jwt::unverified_issuer(token) else {
-            return Err(Unauthenticated::UnknownToken(TokenFault::Unknown));
+        let remembered = self.signed_tokens.get(authorization);
+        let remembered = remembered.as_ref();
+        let named = match remembered {
+            Some(signed) => signed.claims.issuer().map(Cow::Borrowed),
+            None => {
+                let token = token_in(authorization).ok_or(Unauthenticated::Missing)?;
+                if let Some(principal) = self.principals.with_token(token) {
+                    return Ok(self.rights(principal));
+                }
+                jwt::unverified_issuer(token).map(Cow::Owned)
+            }
         };
+        let named = named.ok_or(Unauthenticated::UnknownToken(TokenFault::Unknown))?;
         let mut fault = TokenFault::Issuer;
         let is_named = |issuer: &&Issuer| *issuer.jwt.rules.issuer == *named;
         for issuer in self.issuers.iter().filter(is_named) {
-            let identified = issuer.accept(token, earlier).await.and_then(|jwt| {
-                let rights = self.rights(issuer.principal_of(&jwt.claims)?);
-                Ok(Rights { jwt: Some(Arc::new(jwt)), ..rights })
-            });
+            let identified =
+                issuer.accept(authorization, remembered, earlier).await.and_then(|jwt| {
+                    let rights = self.rights(issuer.principal_of(&jwt.signed.claims)?);
+                    if remembered.is_none_or(|signed| !Arc::ptr_eq(signed, &jwt.signed)) {
+                        self.signed_tokens.insert(authorization, jwt.signed.clone());
+                    }
+                    Ok(Rights { jwt: Some(Arc::new(jwt)), ..rights })
+                });
             match identified {
                 Ok(rights) => return Ok(rights),
                 // The token is not known to be invalid while a possible issuer's keys are
@@ -333,25 +363,32 @@ impl Issuer {
     /// because issuers withdraw a key once its tokens have expired.
     async fn accept(
         &self,
-        token: &str,
+        authorization: &HeaderValue,
+        remembered: Option<&Arc<Signed>>,
         earlier: Option<&AcceptedJwt>,
     ) -> Result<AcceptedJwt, TokenFault> {
         let now_s = clock::epoch_ms() / 1000;
         let at_s = earlier.map_or(now_s, |earlier| earlier.at_s);
         let expired = earlier.filter(|earlier| {
-            Arc::ptr_eq(&earlier.keys, &self.keys) && earlier.claims.expires_at_s() <= Some(now_s)
+            Arc::ptr_eq(&earlier.keys, &self.keys)
+                && earlier.signed.claims.expires_at_s() <= Some(now_s)
         });
-        let claims = match expired {
-            Some(expired) => {
-                expired.claims.clone().accept(&self.jwt.rules, at_s).map_err(NotVerified::from)?
+        let signed = match (expired, remembered) {
+            (Some(expired), _) => expired.signed.clone(),
+            (None, Some(signed)) if self.keys.confirms(signed) => signed.clone(),
+            (None, _) => {
+                let token = token_in(authorization).ok_or(TokenFault::Unknown)?;
+                // Boxed, so that the futures of other calls stay small.
+                Arc::new(Box::pin(self.verify(token)).await?)
             }
-            None => self.verify(token, at_s).await?,
         };
-        Ok(AcceptedJwt { claims, keys: self.keys.clone(), at_s })
+        signed.claims.check(&self.jwt.rules, at_s).map_err(NotVerified::from)?;
+        signed.claims.claimed_user(&self.jwt.rules).map_err(NotVerified::from)?;
+        Ok(AcceptedJwt { signed, keys: self.keys.clone(), at_s })
     }
 
-    async fn verify(&self, token: &str, at_s: u64) -> Result<Claims, NotVerified> {
-        let mut accepted = std::pin::pin!(self.keys.accept(token, &self.jwt.rules, at_s));
+    async fn verify(&self, token: &str) -> Result<Signed, NotVerified> {
+        let mut accepted = std::pin::pin!(self.keys.verify(token));
         match (&mut accepted).now_or_never() {
             Some(accepted) => accepted,
             None => {
@@ -412,7 +449,11 @@ fn issuers_of(known: &Principals, rules: &[JwtRule], key_sets: &KeySets) -> Vec<
 }
 
 pub fn token_of(headers: &HeaderMap) -> Option<&str> {
-    bearer_token(headers.get(header::AUTHORIZATION)?.to_str().ok()?)
+    token_in(headers.get(header::AUTHORIZATION)?)
+}
+
+fn token_in(authorization: &HeaderValue) -> Option<&str> {
+    bearer_token(authorization.to_str().ok()?)
 }
 
 /// Seconds until a retry, rounded up, at least 1.

@@ -34,7 +34,7 @@ impl Bodies {
         &self,
         head: &Parts,
         body: Body,
-        from: &Identity,
+        from: &Identity<'_>,
     ) -> Result<Bytes, Refusal> {
         if body.is_end_stream() {
             return Ok(Bytes::new());

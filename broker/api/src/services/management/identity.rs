@@ -1,11 +1,8 @@
 //! Authenticates HTTP requests by bearer token or AWS Signature Version 4.
 
-use std::sync::Arc;
-
 use axum::http::header;
 use axum::http::request::Parts;
-use posthorn_auth::principal::{Principal, Principals};
-use posthorn_auth::sigv4::{self, Expectation, Request, UnsignedPayload, VerifyError};
+use posthorn_auth::sigv4::{self, CheckedHead, Expectation, Request, UnsignedPayload, VerifyError};
 use posthorn_base::clock;
 use posthorn_routing::auth::callers::{Caller, Certified, Known, Unauthenticated, token_of};
 
@@ -20,14 +17,14 @@ const EXPECTATION: Expectation<'static> = Expectation {
 };
 
 /// The caller's identity as far as the request's headers show it.
-pub(super) enum Identity {
+pub(super) enum Identity<'k> {
     Known(Caller),
     /// The access key is known. The signature can only be verified with the body.
-    Signed,
+    Signed(Box<CheckedHead<'k>>),
 }
 
 /// Rejects unauthenticated callers before their bodies are read.
-pub(super) async fn precheck(known: &Known, head: &Parts) -> Result<Identity, Refusal> {
+pub(super) async fn precheck<'k>(known: &'k Known, head: &Parts) -> Result<Identity<'k>, Refusal> {
     if !is_signed(head) {
         let certified = head.extensions.get::<Certified>();
         let caller = known.by_credential(&head.headers, certified).await;
@@ -37,12 +34,11 @@ pub(super) async fn precheck(known: &Known, head: &Parts) -> Result<Identity, Re
             Unauthenticated::NoKeys => Refusal::NoKeys,
         });
     }
-    with_request(head, &[], |request| {
+    let checked = with_request(head, &[], |request| {
         let find = |id: &str| known.principals().credentials(id);
         sigv4::check_head(request, &EXPECTATION, clock::epoch_ms(), find)
-    })
-    .map_err(Refusal::Unauthenticated)?;
-    Ok(Identity::Signed)
+    });
+    Ok(Identity::Signed(Box::new(checked.map_err(Refusal::Unauthenticated)?)))
 }
 
 /// Whether the request may be signed. Credentials that are not bearer tokens count as signatures,
@@ -53,7 +49,7 @@ fn is_signed(head: &Parts) -> bool {
     is_presigned || has_header && token_of(&head.headers).is_none()
 }
 
-impl Identity {
+impl Identity<'_> {
     pub(super) fn confirm(
         self,
         known: &Known,
@@ -62,20 +58,15 @@ impl Identity {
     ) -> Result<Caller, VerifyError> {
         match self {
             Identity::Known(caller) => Ok(caller),
-            Identity::Signed => Ok(known.caller(verify(known.principals(), head, body)?)),
+            Identity::Signed(checked) => {
+                let verified = with_request(head, body, |request| {
+                    checked.verify(request, clock::epoch_ms(), known.day_keys())
+                })?;
+                let principal = known.principals().with_access_key(&verified.access_key_id);
+                Ok(known.caller(principal.ok_or(VerifyError::UnknownKey)?))
+            }
         }
     }
-}
-
-fn verify<'a>(
-    known: &'a Principals,
-    head: &Parts,
-    body: &[u8],
-) -> Result<&'a Arc<Principal>, VerifyError> {
-    let verified = with_request(head, body, |request| {
-        sigv4::verify(request, &EXPECTATION, clock::epoch_ms(), |id| known.credentials(id))
-    })?;
-    known.with_access_key(&verified.access_key_id).ok_or(VerifyError::UnknownKey)
 }
 
 fn with_request<T>(head: &Parts, body: &[u8], ask: impl FnOnce(&Request<'_>) -> T) -> T {

@@ -115,11 +115,19 @@ impl Claims {
     /// Checks the claims, and takes the user from where the rules say.
     pub fn accept(mut self, rules: &Rules, now_s: u64) -> Result<Claims, ClaimsError> {
         self.check(rules, now_s)?;
-        if let Some(path) = &rules.user_claim {
-            let user = self.members.at(path).and_then(members::name).filter(|user| !is_blank(user));
-            self.subject = Some(user.ok_or(ClaimsError::NoUser)?);
-        }
+        self.subject = self.claimed_user(rules)?.or(self.subject);
         Ok(self)
+    }
+
+    /// The user in the claim that the rules name instead of `sub`, if they name one.
+    pub fn claimed_user(&self, rules: &Rules) -> Result<Option<String>, ClaimsError> {
+        let Some(path) = &rules.user_claim else { return Ok(None) };
+        let user = self.members.at(path).and_then(members::name).filter(|user| !is_blank(user));
+        user.map(Some).ok_or(ClaimsError::NoUser)
+    }
+
+    pub fn issuer(&self) -> Option<&str> {
+        self.issuer.as_deref()
     }
 
     /// The same claims, but an object names no groups.

@@ -4,6 +4,9 @@ use posthorn_types::hash::Sha256;
 
 use crate::sigv4::Request;
 
+/// Enough for the canonical requests of SDKs.
+const USUAL_BYTES: usize = 1024;
+
 /// How often the path of a canonical request is percent-encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PathEncoding {
@@ -26,21 +29,22 @@ pub(super) struct Form<'a> {
 /// SHA-256 of the canonical request.
 pub(super) fn hash(request: &Request<'_>, form: &Form<'_>) -> Sha256 {
     let Form { path_encoding, query_without, signed_headers, payload_hash } = *form;
-    let mut text = Vec::new();
-    let mut line = |bytes: &[u8]| {
-        text.extend_from_slice(bytes);
-        text.push(b'\n');
-    };
-    line(request.method.as_bytes());
-    line(path(request.path, path_encoding).as_bytes());
-    line(query(request.query, query_without).as_bytes());
+    let mut text = Vec::with_capacity(USUAL_BYTES);
+    put_line(&mut text, request.method);
+    put_line(&mut text, &path(request.path, path_encoding));
+    put_line(&mut text, &query(request.query, query_without));
     for name in signed_headers {
-        line(&header(request, name));
+        put_header(&mut text, request, name);
     }
-    line(b"");
-    line(signed_headers.join(";").as_bytes());
+    put_line(&mut text, "");
+    put_line(&mut text, &signed_headers.join(";"));
     text.extend_from_slice(payload_hash.as_bytes());
     Sha256::of(&text)
+}
+
+fn put_line(text: &mut Vec<u8>, line: &str) {
+    text.extend_from_slice(line.as_bytes());
+    text.push(b'\n');
 }
 
 /// Removes empty segments and resolves `.` and `..`.
@@ -55,7 +59,7 @@ pub(super) fn path(path: &str, encoding: PathEncoding) -> String {
             step => steps.push(step),
         }
     }
-    let mut canonical = String::new();
+    let mut canonical = String::with_capacity(2 * path.len());
     for step in steps {
         canonical.push('/');
         match encoding {
@@ -91,8 +95,8 @@ pub(super) fn pairs_of(query: &str) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> 
 }
 
 /// `name:value,value`, with spaces trimmed around values and collapsed within them.
-fn header(request: &Request<'_>, name: &str) -> Vec<u8> {
-    let mut line = Vec::from(name);
+fn put_header(line: &mut Vec<u8>, request: &Request<'_>, name: &str) {
+    line.extend_from_slice(name.as_bytes());
     let values = request.headers.iter().filter(|(other, _)| other.eq_ignore_ascii_case(name));
     for (index, (_, value)) in values.enumerate() {
         line.push(if index == 0 { b':' } else { b',' });
@@ -104,7 +108,7 @@ fn header(request: &Request<'_>, name: &str) -> Vec<u8> {
             line.extend_from_slice(word);
         }
     }
-    line
+    line.push(b'\n');
 }
 
 /// Percent-encodes everything except letters, digits and `-._~` (RFC 3986 section 2).

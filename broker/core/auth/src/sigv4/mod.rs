@@ -11,6 +11,7 @@
 //! The signature is in the `Authorization` header or in the query of a presigned URL.
 
 mod canonical;
+mod day_keys;
 mod error;
 mod present;
 mod sign;
@@ -18,9 +19,12 @@ mod verify;
 
 use std::fmt;
 
+pub use day_keys::DayKeys;
 pub use error::{Absent, Incomplete, SignatureSource, VerifyError};
-pub use sign::{presign, sign};
-pub use verify::{Expectation, UnsignedPayload, Verified, check_head, signed_at_s, verify};
+pub use sign::{presign, sign, sign_with};
+pub use verify::{
+    CheckedHead, Expectation, UnsignedPayload, Verified, check_head, signed_at_s, verify,
+};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const TERMINATOR: &str = "aws4_request";

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use posthorn_types::hash::Sha256;
+use posthorn_types::text::lossy;
 use posthorn_types::timestamps::BasicTime;
 
 use crate::sigv4::canonical::pairs_of;
@@ -66,7 +67,7 @@ fn query_members(query: &str) -> Result<BTreeMap<String, String>, Incomplete> {
 impl Raw {
     /// `AWS4-HMAC-SHA256 Credential=…, SignedHeaders=…, Signature=…`
     fn of_header(request: &Request<'_>, authorization: &[u8]) -> Result<Raw, Incomplete> {
-        let text = String::from_utf8_lossy(authorization);
+        let text = lossy(authorization);
         let (algorithm, parameters) = text.trim().split_once(' ').unwrap_or((text.trim(), ""));
         let mut members = BTreeMap::new();
         for parameter in parameters.split(',').map(str::trim).filter(|text| !text.is_empty()) {
@@ -77,7 +78,7 @@ impl Raw {
         }
         let header = |name| {
             let value: Option<&[u8]> = request.header(name);
-            value.map(|value| String::from_utf8_lossy(value.trim_ascii()).into_owned())
+            value.map(|value| lossy(value.trim_ascii()).into_owned())
         };
         Ok(Raw {
             source: SignatureSource::Header,

@@ -5,10 +5,21 @@ use posthorn_types::timestamps::{BasicDay, BasicTime};
 use ring::hmac;
 
 use crate::sigv4::canonical::{self, Form, PathEncoding, encode};
-use crate::sigv4::{ALGORITHM, Credentials, Request, Scope, TERMINATOR};
+use crate::sigv4::{ALGORITHM, Credentials, DayKeys, Request, Scope, TERMINATOR};
 
 /// Returns the headers to add to a request. All headers that it already has are signed.
 pub fn sign(
+    request: &Request<'_>,
+    credentials: &Credentials<'_>,
+    scope: &Scope<'_>,
+    now_ms: u64,
+) -> Vec<(&'static str, String)> {
+    sign_with(&DayKeys::default(), request, credentials, scope, now_ms)
+}
+
+/// Like [`sign`], for one of many requests.
+pub fn sign_with(
+    keys: &DayKeys,
     request: &Request<'_>,
     credentials: &Credentials<'_>,
     scope: &Scope<'_>,
@@ -29,7 +40,7 @@ pub fn sign(
         payload_hash: &Sha256::of(request.body).to_string(),
     };
     let canonical = canonical::hash(&Request { headers: &headers, ..*request }, &form);
-    let signature = signature(credentials, scope, time, canonical);
+    let signature = signature(keys, credentials, scope, time, canonical);
     let authorization = format!(
         "{ALGORITHM} Credential={}/{}, SignedHeaders={}, Signature={signature}",
         credentials.access_key_id,
@@ -75,7 +86,7 @@ pub fn presign(
         payload_hash: &Sha256::of(request.body).to_string(),
     };
     let canonical = canonical::hash(&Request { query: &query, ..*request }, &form);
-    let signature = signature(credentials, scope, time, canonical);
+    let signature = signature(&DayKeys::default(), credentials, scope, time, canonical);
     format!("{query}&X-Amz-Signature={signature}")
 }
 
@@ -87,33 +98,24 @@ fn names_of(headers: &[(&str, &[u8])]) -> Vec<String> {
 }
 
 fn signature(
+    keys: &DayKeys,
     credentials: &Credentials<'_>,
     scope: &Scope<'_>,
     time: BasicTime,
     canonical: Sha256,
 ) -> Sha256 {
-    let key = signing_key(credentials.secret_access_key, scope, time);
+    let key = keys.get(credentials.secret_access_key, scope, time);
     let tag = hmac::sign(&key, string_to_sign(scope, time, canonical).as_bytes());
     let mut signature = [0; 32];
     signature.copy_from_slice(tag.as_ref());
     Sha256(signature)
 }
 
-pub(super) fn signing_key(secret: &str, scope: &Scope<'_>, time: BasicTime) -> hmac::Key {
-    let Scope { region, service } = scope;
-    let day = BasicDay(time.0).to_string();
-    let mut key = hmac::Key::new(hmac::HMAC_SHA256, format!("AWS4{secret}").as_bytes());
-    for part in [&*day, region, service, TERMINATOR] {
-        key = hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&key, part.as_bytes()).as_ref());
-    }
-    key
-}
-
 pub(super) fn string_to_sign(scope: &Scope<'_>, time: BasicTime, canonical: Sha256) -> String {
-    format!("{ALGORITHM}\n{time}\n{}\n{canonical}", scope_text(scope, time))
+    [ALGORITHM, &time.to_string(), &scope_text(scope, time), &canonical.to_string()].join("\n")
 }
 
 fn scope_text(scope: &Scope<'_>, time: BasicTime) -> String {
     let Scope { region, service } = scope;
-    format!("{}/{region}/{service}/{TERMINATOR}", BasicDay(time.0))
+    [&*BasicDay(time.0).to_string(), region, service, TERMINATOR].join("/")
 }

@@ -407,7 +407,7 @@ fn unsigned_bodies_are_accepted_if_configured() {
     let scope = Scope { region: "eu-central-1", service: "execute-api" };
     let time = BasicTime(ms(SDK_TIME));
     let canonical = canonical::hash(&connect(&headers), &form);
-    let key = sign::signing_key(KEY.secret_access_key, &scope, time);
+    let key = DayKeys::default().get(KEY.secret_access_key, &scope, time);
     let text = sign::string_to_sign(&scope, time, canonical);
     let tag = ring::hmac::sign(&key, text.as_bytes());
     let hex: String = tag.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();

@@ -11,8 +11,8 @@ use ring::hmac;
 use crate::sigv4::canonical::{self, Form, PathEncoding};
 use crate::sigv4::error::SignatureSource;
 use crate::sigv4::present::Presented;
-use crate::sigv4::sign::{signing_key, string_to_sign};
-use crate::sigv4::{Credentials, Request, SKEW_MAX_MS, Scope, TERMINATOR, VerifyError};
+use crate::sigv4::sign::string_to_sign;
+use crate::sigv4::{Credentials, DayKeys, Request, SKEW_MAX_MS, Scope, TERMINATOR, VerifyError};
 
 /// Requirements for a signature.
 #[derive(Debug, Clone, Copy)]
@@ -38,6 +38,13 @@ pub struct Verified {
     pub access_key_id: String,
 }
 
+/// A request that has passed [`check_head`]. Its signature is not verified yet.
+pub struct CheckedHead<'k> {
+    presented: Presented,
+    credentials: Credentials<'k>,
+    unsigned_payload: UnsignedPayload,
+}
+
 /// Verifies the signature in the `Authorization` header or in the query. `find` returns the
 /// credentials of an access key ID, if they exist.
 pub fn verify<'k>(
@@ -46,22 +53,24 @@ pub fn verify<'k>(
     now_ms: u64,
     find: impl FnOnce(&str) -> Option<Credentials<'k>>,
 ) -> Result<Verified, VerifyError> {
-    let (presented, credentials) = verify_head(request, expectation, now_ms, find)?;
-    let payload_hash = payload_hash(request, expectation.unsigned_payload)?;
-    check_signature(request, &presented, &credentials, &payload_hash)?;
-    let [access_key_id, ..] = presented.credential;
-    Ok(Verified { access_key_id })
+    check_head(request, expectation, now_ms, find)?.verify(request, now_ms, &DayKeys::default())
 }
 
-/// Checks everything except the body, so that the body of an unauthenticated caller need not be
-/// read. A request that passes is not verified yet.
-pub fn check_head<'k>(
-    request: &Request<'_>,
-    expectation: &Expectation<'_>,
-    now_ms: u64,
-    find: impl FnOnce(&str) -> Option<Credentials<'k>>,
-) -> Result<(), VerifyError> {
-    verify_head(request, expectation, now_ms, find).map(|_| ())
+impl CheckedHead<'_> {
+    /// `request` is the one that was checked, now with its body.
+    pub fn verify(
+        self,
+        request: &Request<'_>,
+        now_ms: u64,
+        keys: &DayKeys,
+    ) -> Result<Verified, VerifyError> {
+        let CheckedHead { presented, credentials, unsigned_payload } = self;
+        check_time(&presented, BasicTime(now_ms))?;
+        let payload_hash = payload_hash(request, unsigned_payload)?;
+        check_signature(request, &presented, &credentials, &payload_hash, keys)?;
+        let [access_key_id, ..] = presented.credential;
+        Ok(Verified { access_key_id })
+    }
 }
 
 /// The time that a request's signature names, in seconds since 1970. It verifies nothing.
@@ -69,12 +78,14 @@ pub fn signed_at_s(request: &Request<'_>) -> Option<u64> {
     Presented::of(request).ok().map(|presented| presented.signed_at.0 / 1000)
 }
 
-fn verify_head<'k>(
+/// Checks everything except the body, so that the body of an unauthenticated caller need not be
+/// read.
+pub fn check_head<'k>(
     request: &Request<'_>,
     expectation: &Expectation<'_>,
     now_ms: u64,
     find: impl FnOnce(&str) -> Option<Credentials<'k>>,
-) -> Result<(Presented, Credentials<'k>), VerifyError> {
+) -> Result<CheckedHead<'k>, VerifyError> {
     let presented = Presented::of(request)?;
     check_time(&presented, BasicTime(now_ms))?;
     if !presented.signed_headers.iter().any(|name| name == "host") {
@@ -90,7 +101,7 @@ fn verify_head<'k>(
     if !presented.signed_headers.iter().all(|name| request.header(name).is_some()) {
         return Err(VerifyError::SignedHeaderAbsent);
     }
-    Ok((presented, credentials))
+    Ok(CheckedHead { presented, credentials, unsigned_payload: expectation.unsigned_payload })
 }
 
 fn check_time(presented: &Presented, now: BasicTime) -> Result<(), VerifyError> {
@@ -164,11 +175,12 @@ fn check_signature(
     presented: &Presented,
     credentials: &Credentials<'_>,
     payload_hash: &str,
+    keys: &DayKeys,
 ) -> Result<(), VerifyError> {
     let signature = presented.signature.ok_or(VerifyError::Mismatch)?;
     let [_, _, region, service, _] = &presented.credential;
     let scope = Scope { region, service };
-    let key = signing_key(credentials.secret_access_key, &scope, presented.signed_at);
+    let key = keys.get(credentials.secret_access_key, &scope, presented.signed_at);
     let query_without = match presented.source {
         SignatureSource::Header => None,
         SignatureSource::Query => Some("X-Amz-Signature"),

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use posthorn_auth::jwt::Claims;
 use posthorn_auth::principal::{Principal, Verb};
 use posthorn_auth::scope::Scope;
 use posthorn_auth::throttle::{Throttle, Throttled, TokenBucket};
-use posthorn_integration::key_sets::IssuerKeys;
+use posthorn_integration::key_sets::{IssuerKeys, Signed};
 
 /// The loss of a further permission does not end the call. The requests that need it are still rejected.
 const USES_MAX: usize = 64;
@@ -67,7 +66,7 @@ pub(super) struct Rights {
 
 /// A JSON Web Token that was valid when a call began.
 pub(super) struct AcceptedJwt {
-    pub(super) claims: Claims,
+    pub(super) signed: Arc<Signed>,
     /// The keys that verified it.
     pub(super) keys: Arc<IssuerKeys>,
     /// The start of the call, in seconds since 1970.
