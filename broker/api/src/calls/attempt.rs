@@ -4,6 +4,7 @@
 //! that the key is finished. They then ignore an attempt that arrives late, which could otherwise undo the caller's next call.
 //! These are the nodes of each cell that the call has gone to.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::http::HeaderMap;
@@ -150,7 +151,7 @@ impl Attempt {
         self,
         gateway: &Gateway,
         target: Target,
-        post: Post,
+        post: Arc<Post>,
     ) -> Result<Reached, DeliverError> {
         let fence = self.fence_for(gateway, &target, &post);
         let reached = target.call(gateway, Command::Post(post), self.deadline).await?;

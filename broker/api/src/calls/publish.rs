@@ -32,7 +32,6 @@ use crate::calls::request_streams::Requests;
 use crate::calls::target::Target;
 use crate::checks::call_headers::{MessageHeaders, Place};
 use crate::checks::fields::{IDEMPOTENCY_KEY_BYTES_MAX, TIMEOUT_MAX, progress_of};
-use crate::checks::framing::LastRequest;
 use crate::checks::grpc_status::{ApiError, BadRequest};
 
 const PUBLISH_MANY: &str = "posthorn.v1.GroupService/PublishMany";
@@ -59,7 +58,6 @@ pub(crate) struct PublishStream {
     pub(crate) caller: Caller,
     pub(crate) payload_bytes_max: usize,
     pub(crate) timeout: Duration,
-    pub(crate) last: LastRequest,
     pub(crate) headers: MessageHeaders,
 }
 
@@ -94,7 +92,7 @@ impl PublishStream {
                 end_in_stream(span, &reached);
                 place.send(answer_of(sequence, reached));
             };
-            match self.accept(publish.unwrap_or_default(), trace) {
+            match self.accept(publish.unwrap_or_default(), requests.check_size(), trace) {
                 Ok(Publish { target, command, arrival: None }) => {
                     self.send(&history_room, target, command, answer).await;
                 }
@@ -156,10 +154,11 @@ impl PublishStream {
     fn accept(
         &self,
         mut publish: PublishRequest,
+        size: Result<(), BadRequest>,
         trace: Option<TraceContext>,
     ) -> Result<Publish, ApiError> {
         self.caller.take().and_then(|()| self.gateway.calls.charge_call(&self.caller))?;
-        self.last.check_size()?;
+        size?;
         self.headers.apply(&self.gateway, &mut publish, Place::InStream)?;
         accept(&self.gateway, (&self.caller, self.payload_bytes_max), publish, trace)
     }
@@ -230,7 +229,11 @@ pub(crate) fn accept(
         }
         target => {
             let arrival = post.is_awaited.then(|| reserve_wait(gateway, &target, arrival_wait));
-            Ok(Publish { arrival: arrival.transpose()?, target, command: Command::Post(post) })
+            Ok(Publish {
+                arrival: arrival.transpose()?,
+                target,
+                command: Command::Post(post.into()),
+            })
         }
     }
 }

@@ -4,8 +4,10 @@
 //! slowed down. An error ends the stream only after all answers: the other requests had no effect,
 //! and can be sent to another node.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 
+use bytes::Buf as _;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
 use posthorn_base::draining::Draining;
@@ -16,8 +18,8 @@ use tonic::{Request, Status, Streaming};
 
 use crate::calls::responses::{self, Responses};
 use crate::checks::call_charge::CallCharge;
-use crate::checks::framing::LastRequest;
-use crate::checks::grpc_status::ApiError;
+use crate::checks::framing::{Framed, Messages, PREFIX_BYTES};
+use crate::checks::grpc_status::{ApiError, BadRequest};
 
 /// The memory of an unread answer with an error.
 const ANSWER_BYTES: usize = 256;
@@ -26,8 +28,10 @@ const UNCHARGED_ANSWERS: usize = 64;
 
 /// The requests `Q` of one stream, whose answers are `A`.
 pub(crate) struct Requests<Q, A> {
-    stream: Streaming<Q>,
-    last: LastRequest,
+    messages: Messages,
+    kind: PhantomData<Q>,
+    /// Why the last request has only its sequence number.
+    fault: Option<BadRequest>,
     charge: Option<Arc<CallCharge>>,
     answers: Sender<Queued<A>>,
     leaving: BoxFuture<'static, ()>,
@@ -43,7 +47,7 @@ struct Queued<A> {
 
 /// Runs `task` with the requests of a call, of which `unread_max` may have unread answers.
 pub(crate) fn serve<Q, A, F>(
-    request: Request<Streaming<Q>>,
+    request: &Request<Streaming<Q>>,
     unread_max: usize,
     draining: Draining,
     task: impl FnOnce(Requests<Q, A>) -> F,
@@ -55,9 +59,10 @@ where
     let (answers, queue) = mpsc::channel(unread_max);
     let charge = request.extensions().get::<Arc<CallCharge>>().cloned();
     let requests = Requests {
-        last: LastRequest::of(&request),
+        messages: Messages::of_numbered(request.extensions()).expect("the method is in `NUMBERED`"),
+        kind: PhantomData,
+        fault: None,
         charge: charge.clone(),
-        stream: request.into_inner(),
         answers: answers.clone(),
         leaving: async move { draining.leaving().await }.boxed(),
     };
@@ -84,6 +89,11 @@ impl<Q: prost::Message + Default, A> Requests<Q, A> {
         self.charge.as_ref()?.take_message()
     }
 
+    /// Fails if the last request was too large or too costly.
+    pub(crate) fn check_size(&self) -> Result<(), BadRequest> {
+        self.fault.clone().map_or(Ok(()), Err)
+    }
+
     /// None if the caller has sent all. Must not be called again after an error.
     pub(crate) async fn next(&mut self) -> Result<Option<(Q, Answer<A>)>, Status> {
         let left = |_| Status::cancelled("the caller has left");
@@ -100,14 +110,15 @@ impl<Q: prost::Message + Default, A> Requests<Q, A> {
             }
         }
         let permit = self.answers.clone().reserve_owned().await.map_err(left)?;
-        let request = tokio::select! {
-            request = self.stream.message() => request?,
+        let next = std::pin::pin!(self.messages.next());
+        let framed = tokio::select! {
             () = &mut self.leaving => return Err(ApiError::draining().into()),
+            framed = next => framed.map_err(|error| Status::from_error(error.into_inner()))?,
         };
-        let Some(mut request) = request else { return Ok(None) };
-        if let Some(large) = self.last.take_large() {
-            request = Q::decode(large).map_err(|error| Status::internal(error.to_string()))?;
-        }
+        let Some(Framed { mut message, fault }) = framed else { return Ok(None) };
+        self.fault = fault;
+        message.advance(PREFIX_BYTES);
+        let request = Q::decode(message).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Some((request, Answer(Some((permit, charge))))))
     }
 }

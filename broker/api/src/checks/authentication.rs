@@ -16,11 +16,11 @@ use std::task::{Context, Poll};
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderMap, StatusCode, Version};
+use axum::http::{HeaderMap, StatusCode, Uri, Version};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, Shared};
+use futures_util::future::BoxFuture;
 use hyper::body::Frame;
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::FILE_DESCRIPTOR_SET;
@@ -31,6 +31,7 @@ use prost_reflect::prost_types::FileDescriptorSet;
 use tonic::{Code, Status};
 use tracing::info;
 
+use crate::checks::framing::takes_stream;
 use crate::checks::grpc_status::ApiError;
 use crate::checks::log_target;
 use crate::checks::rejections::Rejections;
@@ -40,7 +41,6 @@ use crate::checks::slot::{on_authenticated, on_grpc_call};
 /// The paths of the methods that have one response for each request.
 static ANSWERING: LazyLock<BTreeSet<String>> = LazyLock::new(answering_methods);
 
-/// The state of [`authenticate`].
 #[derive(Clone)]
 pub(crate) struct Authenticator {
     callers: Arc<Callers>,
@@ -49,7 +49,14 @@ pub(crate) struct Authenticator {
 }
 
 /// The final status of a call, once its caller has lost its access.
-type Revocation = Shared<BoxFuture<'static, Status>>;
+type Revocation = BoxFuture<'static, Status>;
+
+/// A call whose caller is known, until its response begins.
+pub(crate) struct Authenticated {
+    caller: Caller,
+    /// Set if the responses are no answers to requests.
+    revocation: Option<Revocation>,
+}
 
 /// The requests or the responses of a call, until its revocation.
 struct Revocable {
@@ -59,7 +66,10 @@ struct Revocable {
     revocation: Option<Revocation>,
 }
 
+#[derive(Clone, Copy)]
 enum Side {
+    /// The only request of a call. Its authentication is current, until the call waits for it.
+    Fresh,
     Requests,
     Responses,
 }
@@ -69,44 +79,58 @@ impl Authenticator {
         let rejections = Rejections::new(gateway.clone());
         Authenticator { callers, metrics: gateway.metrics().clone(), rejections }
     }
+
+    /// Rejects an unauthenticated call, and adds the [`Caller`] to the request of another.
+    pub(crate) async fn authenticate(
+        &self,
+        request: &mut Request,
+    ) -> Result<Authenticated, Box<Response>> {
+        if request.version() != Version::HTTP_2 {
+            return Err(StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response().into());
+        }
+        let certified = request.extensions().get::<Certified>().cloned();
+        match self.callers.open_call(request.headers(), certified).await {
+            Ok(call) => Ok(self.watch(call, request)),
+            Err(unauthenticated) => {
+                let reason = unauthenticated.reason();
+                if let Some(reason) = &reason {
+                    log_refusal(request.extensions().get(), reason);
+                }
+                self.rejections.on_unauthenticated(request.extensions(), None, reason.as_deref());
+                Err(Box::new(Status::from(ApiError::from(unauthenticated)).into_http()))
+            }
+        }
+    }
+
+    fn watch(&self, call: OpenCall, request: &mut Request) -> Authenticated {
+        on_authenticated(request.extensions());
+        on_grpc_call(request.extensions(), request.headers());
+        let caller = call.caller().clone();
+        self.rejections.watch(request.extensions(), &caller);
+        request.extensions_mut().insert(caller.clone());
+        let is_fresh = call.is_current() && !takes_stream(request.uri().path());
+        let side = if is_fresh { Side::Fresh } else { Side::Requests };
+        let revocation = revoked(call, request.uri().clone(), self.metrics.clone()).boxed();
+        if ANSWERING.contains(request.uri().path()) {
+            Revocable::wrap(request.body_mut(), side, revocation);
+            return Authenticated { caller, revocation: None };
+        }
+        let revocation = revocation.shared();
+        Revocable::wrap(request.body_mut(), side, revocation.clone().boxed());
+        Authenticated { caller, revocation: Some(revocation.boxed()) }
+    }
 }
 
-/// Rejects unauthenticated calls, and adds the [`Caller`] to the request of others.
-pub(crate) async fn authenticate<F: Future<Output = Response>>(
-    Authenticator { callers, metrics, rejections }: Authenticator,
-    mut request: Request,
-    next: impl FnOnce(Request) -> F,
-) -> Response {
-    if request.version() != Version::HTTP_2 {
-        return StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response();
-    }
-    let certified = request.extensions().get::<Certified>().cloned();
-    let call = match callers.open_call(request.headers(), certified).await {
-        Ok(call) => call,
-        Err(unauthenticated) => {
-            let reason = unauthenticated.reason();
-            if let Some(reason) = &reason {
-                log_refusal(request.extensions().get(), reason);
-            }
-            rejections.on_unauthenticated(request.extensions(), None, reason.as_deref());
-            return Status::from(ApiError::from(unauthenticated)).into_http();
+impl Authenticated {
+    pub(crate) fn on_response(self, response: &mut Response) {
+        report_denial(&self.caller, response.headers());
+        // A status in the headers is final, and no body may follow it.
+        if let Some(revocation) = self.revocation
+            && !response.headers().contains_key("grpc-status")
+        {
+            Revocable::wrap(response.body_mut(), Side::Responses, revocation);
         }
-    };
-    on_authenticated(request.extensions());
-    on_grpc_call(request.extensions(), request.headers());
-    let caller = call.caller().clone();
-    rejections.watch(request.extensions(), &caller);
-    request.extensions_mut().insert(caller.clone());
-    let is_answering = ANSWERING.contains(request.uri().path());
-    let revocation = revoked(call, request.uri().path().into(), metrics).boxed().shared();
-    let request = request.map(|body| Revocable::wrap(body, Side::Requests, revocation.clone()));
-    let response = next(request).await;
-    report_denial(&caller, response.headers());
-    // A status in the headers is final, and no body may follow it.
-    if is_answering || response.headers().contains_key("grpc-status") {
-        return response;
     }
-    response.map(|body| Revocable::wrap(body, Side::Responses, revocation))
 }
 
 /// The caller that `authenticate` added to a request.
@@ -126,11 +150,11 @@ fn report_denial(caller: &Caller, response: &HeaderMap) {
     }
 }
 
-async fn revoked(mut call: OpenCall, method: Box<str>, metrics: Arc<Metrics>) -> Status {
+async fn revoked(mut call: OpenCall, uri: Uri, metrics: Arc<Metrics>) -> Status {
     let revoked = call.revoked().await;
     let caller = call.caller().name();
     let reason = revoked.reason();
-    info!(target: log_target::AUTHENTICATION, caller, method = &*method, reason, "ended a call whose caller has lost its access");
+    info!(target: log_target::AUTHENTICATION, caller, method = uri.path(), reason, "ended a call whose caller has lost its access");
     let (cause, error) = match revoked {
         Revoked::Credential(why) => (RevocationCause::Credential, ApiError::from(why)),
         Revoked::Permission(denied) => (RevocationCause::Permission, ApiError::from(denied)),
@@ -156,8 +180,9 @@ fn answering_methods() -> BTreeSet<String> {
 }
 
 impl Revocable {
-    fn wrap(body: Body, side: Side, revocation: Revocation) -> Body {
-        Body::new(Revocable { body, side, revocation: Some(revocation) })
+    fn wrap(place: &mut Body, side: Side, revocation: Revocation) {
+        let body = std::mem::take(place);
+        *place = Body::new(Revocable { body, side, revocation: Some(revocation) });
     }
 }
 
@@ -170,6 +195,12 @@ impl hyper::body::Body for Revocable {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let Revocable { body, side, revocation } = self.get_mut();
+        if let Side::Fresh = side {
+            if let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) {
+                return Poll::Ready(frame);
+            }
+            *side = Side::Requests;
+        }
         let Some(pending) = revocation else { return Poll::Ready(None) };
         let Poll::Ready(status) = pending.poll_unpin(context) else {
             return Pin::new(body).poll_frame(context);
@@ -177,7 +208,7 @@ impl hyper::body::Body for Revocable {
         *revocation = None;
         Poll::Ready(Some(match side {
             // tonic passes on the status that it finds in an error of the body.
-            Side::Requests => Err(axum::Error::new(status)),
+            Side::Fresh | Side::Requests => Err(axum::Error::new(status)),
             Side::Responses => {
                 let mut trailers = HeaderMap::new();
                 let added = status.add_header(&mut trailers);

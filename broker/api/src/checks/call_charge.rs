@@ -75,7 +75,8 @@ impl CallCharge {
             if !is_stream || since.get_or_insert_with(Instant::now).elapsed() >= STREAM_WAIT_MAX {
                 return Err(reject(&self.gateway));
             }
-            tokio::time::sleep(STREAM_WAIT_INTERVAL).await;
+            // Boxed, so that the futures of other messages stay small.
+            Box::pin(tokio::time::sleep(STREAM_WAIT_INTERVAL)).await;
         }
     }
 

@@ -3,18 +3,20 @@
 //! They are one service, because axum would clone and box a layer of its own for each check and call.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::Router;
 use axum::extract::Request;
+use axum::http::HeaderValue;
 use axum::response::{IntoResponse, Response};
-use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tonic::codegen::Service;
 use tonic::server::NamedService;
 
-use crate::checks::authentication::{Authenticator, authenticate};
-use crate::checks::intake::{Intake, accept};
+use crate::checks::authentication::Authenticator;
+use crate::checks::framing::ENCODING;
+use crate::checks::intake::Intake;
 
 #[derive(Clone)]
 pub(crate) struct Checks {
@@ -25,7 +27,7 @@ pub(crate) struct Checks {
 
 #[derive(Clone)]
 struct Checked<S> {
-    checks: Checks,
+    checks: Arc<Checks>,
     service: S,
 }
 
@@ -37,7 +39,7 @@ impl Checks {
         S::Response: IntoResponse,
         S::Future: Send + 'static,
     {
-        let checked = Checked { checks: self.clone(), service };
+        let checked = Checked { checks: Arc::new(self.clone()), service };
         Router::new().route_service(&format!("/{}/{{*method}}", S::NAME), checked)
     }
 }
@@ -57,15 +59,30 @@ where
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request) -> Self::Future {
-        let Checked { checks: Checks { authenticator, intake }, mut service } = self.clone();
-        let serve = move |request: Request| service.call(request).map(IntoResponse::into_response);
-        let take_in = move |request: Request| accept(intake, request, serve);
-        match authenticator {
-            Some(authenticator) => {
-                Box::pin(async move { Ok(authenticate(authenticator, request, take_in).await) })
+    fn call(&mut self, mut request: Request) -> Self::Future {
+        let Checked { checks, mut service } = self.clone();
+        Box::pin(async move {
+            let mut authenticated = None;
+            if let Some(authenticator) = &checks.authenticator {
+                match authenticator.authenticate(&mut request).await {
+                    Ok(call) => authenticated = Some(call),
+                    Err(refusal) => return Ok(*refusal),
+                }
             }
-            None => Box::pin(async move { Ok(take_in(request).await) }),
-        }
+            let has_encoding = request.headers().contains_key(ENCODING);
+            let mut response = match checks.intake.accept(&mut request) {
+                Ok(_charge) => service.call(request).await.into_response(),
+                // Boxed, so that the futures of other calls stay small.
+                Err(error) => Box::pin(checks.intake.reject(request, error)).await,
+            };
+            if has_encoding {
+                let accepted = HeaderValue::from_static("identity,gzip");
+                response.headers_mut().insert("grpc-accept-encoding", accepted);
+            }
+            if let Some(call) = authenticated {
+                call.on_response(&mut response);
+            }
+            Ok(response)
+        })
     }
 }

@@ -6,16 +6,17 @@
 //! Invariants:
 //!
 //! * No more than the limit is kept of a message, before and after decompression.
-//! * tonic gets one message at a time, and asks for the next only when its caller does. So [`LastRequest`] describes the
-//!   request that a stream has just returned.
+//! * tonic gets one message at a time, and asks for the next only when its caller does.
+//!
+//! Streams of posts and publishes read their [`Messages`] themselves. tonic would copy each, and
+//! keep the buffer of the largest for as long as the stream lasts.
 
 use std::io::{self, Read as _};
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderValue, Uri};
-use axum::response::Response;
+use axum::http::{Extensions, Uri};
 use bytes::{Buf as _, Bytes};
 use flate2::bufread::MultiGzDecoder;
 use futures_util::stream;
@@ -33,7 +34,7 @@ use crate::checks::request_cost::{self, Fault};
 pub(crate) const PREFIX_BYTES: usize = 5;
 const PLAIN: u8 = 0;
 const COMPRESSED: u8 = 1;
-const ENCODING: &str = "grpc-encoding";
+pub(crate) const ENCODING: &str = "grpc-encoding";
 /// The methods in whose streams each request has a sequence number, and gets its own answer.
 const NUMBERED: [&str; 2] =
     ["/posthorn.v1.ConnectionService/PostToConnections", "/posthorn.v1.GroupService/PublishMany"];
@@ -45,7 +46,7 @@ const SEQUENCE_KEY: u8 = 0x08;
 const SMALL_BYTES: usize = 4 * 1024;
 
 /// The messages of one call.
-struct Messages {
+pub(crate) struct Messages {
     uri: Uri,
     body: Body,
     received: Bytes,
@@ -53,100 +54,88 @@ struct Messages {
     is_gzip: bool,
     /// The call has had its only request.
     is_complete: bool,
-    /// None if a message that is too large ends the call.
-    last: Option<LastRequest>,
+    is_stream: bool,
     charge: Option<Arc<CallCharge>>,
 }
 
-/// The last request of a stream, if tonic has got only its sequence number. Either it was too large
-/// or too costly, or it would enlarge tonic's buffer for as long as the stream lasts.
-#[derive(Clone, Default)]
-pub(crate) struct LastRequest(Arc<Mutex<Option<Result<Bytes, BadRequest>>>>);
-
-impl LastRequest {
-    pub(crate) fn of<T>(request: &tonic::Request<T>) -> LastRequest {
-        request.extensions().get::<LastRequest>().cloned().unwrap_or_default()
-    }
-
-    pub(crate) fn check_size(&self) -> Result<(), BadRequest> {
-        self.0.lock().clone().transpose().map(drop)
-    }
-
-    /// The encoded request, if it is within the limits and tonic has not got it.
-    pub(crate) fn take_large(&self) -> Option<Bytes> {
-        self.0.lock().take_if(|last| last.is_ok())?.ok()
-    }
+/// A plain message with its prefix.
+pub(crate) struct Framed {
+    pub(crate) message: Bytes,
+    /// Set if it was too large or too costly. Then only its sequence number is left.
+    pub(crate) fault: Option<BadRequest>,
 }
+
+/// Carries the messages of a stream past tonic, in the extensions of its request.
+#[derive(Clone)]
+struct Numbered(Arc<Mutex<Option<Messages>>>);
 
 /// Whether a call of the method at this path may have several requests.
 pub(crate) fn takes_stream(path: &str) -> bool {
     NUMBERED.contains(&path) || path == REFLECTION || path == FORWARD
 }
 
-/// Passes on a call whose messages have at most `bytes_max` bytes.
-pub(crate) async fn read<F: Future<Output = Response>>(
-    bytes_max: usize,
-    request: Request,
-    next: impl FnOnce(Request) -> F,
-) -> Response {
-    let (mut head, body) = request.into_parts();
-    let encoding = head.headers.get(ENCODING);
-    let (has_encoding, is_gzip) = (encoding.is_some(), encoding.is_some_and(|name| name == "gzip"));
+/// Limits the messages of a call to `bytes_max` bytes.
+pub(crate) fn limit(request: &mut Request, bytes_max: usize) {
+    let is_gzip = request.headers().get(ENCODING).is_some_and(|name| name == "gzip");
     if is_gzip {
-        head.headers.remove(ENCODING);
-    }
-    let last = NUMBERED.contains(&head.uri.path()).then(LastRequest::default);
-    if let Some(last) = &last {
-        head.extensions.insert(last.clone());
+        request.headers_mut().remove(ENCODING);
     }
     let messages = Messages {
-        uri: head.uri.clone(),
-        body,
+        uri: request.uri().clone(),
+        body: std::mem::take(request.body_mut()),
         received: Bytes::new(),
         bytes_max,
         is_gzip,
         is_complete: false,
-        last,
-        charge: head.extensions.get().cloned(),
+        is_stream: takes_stream(request.uri().path()),
+        charge: request.extensions().get().cloned(),
     };
-    let messages = stream::try_unfold(messages, |mut messages| async move {
-        let message = messages.next().await?;
-        Ok::<_, axum::Error>(message.map(|message| (message, messages)))
-    });
-    let mut response = next(Request::from_parts(head, Body::from_stream(messages))).await;
-    if has_encoding {
-        let accepted = HeaderValue::from_static("identity,gzip");
-        response.headers_mut().insert("grpc-accept-encoding", accepted);
+    if NUMBERED.contains(&request.uri().path()) {
+        request.extensions_mut().insert(Numbered(Arc::new(Mutex::new(Some(messages)))));
+        return;
     }
-    response
+    let messages = stream::try_unfold(Box::new(messages), |mut messages| async move {
+        match messages.next().await? {
+            Some(Framed { fault: Some(fault), .. }) => Err(failure(fault)),
+            framed => Ok(framed.map(|framed| (framed.message, messages))),
+        }
+    });
+    *request.body_mut() = Body::from_stream(messages);
 }
 
 impl Messages {
-    /// The next message with its prefix. tonic reports one that is incomplete, or has an invalid flag.
-    async fn next(&mut self) -> Result<Option<Bytes>, axum::Error> {
-        if !self.receive(PREFIX_BYTES).await? {
-            return Ok(self.rest());
+    /// Takes the messages of a stream whose requests have sequence numbers.
+    pub(crate) fn of_numbered(request: &Extensions) -> Option<Messages> {
+        request.get::<Numbered>()?.0.lock().take()
+    }
+
+    /// None if the caller has sent all.
+    pub(crate) async fn next(&mut self) -> Result<Option<Framed>, axum::Error> {
+        if !self.receive().await? {
+            return Ok(None);
         }
+        let prefix = match self.received.len() {
+            PREFIX_BYTES.. => Bytes::new(),
+            _ => self.take(&[], PREFIX_BYTES).await?,
+        };
         // tonic would decode further requests, and then ignore them.
         if self.is_complete {
             return Err(failure(BadRequest::Invalid("request: this method takes one message")));
         }
-        self.is_complete = !takes_stream(self.uri.path());
-        let is_compressed = self.is_gzip && self.received[0] == COMPRESSED;
-        let bytes = (&self.received[1..]).get_u32() as usize;
+        self.is_complete = !self.is_stream;
+        let mut start = bytes::Buf::chain(&prefix[..], &self.received[..]);
+        let flag = start.get_u8();
+        let bytes = start.get_u32() as usize;
         let kept = bytes.min(self.bytes_max);
         if let Err(busy) = self.charge(kept).await {
-            self.discard(PREFIX_BYTES + bytes).await?;
+            self.discard(PREFIX_BYTES + bytes - prefix.len()).await?;
             return Err(busy);
         }
-        if !self.receive(PREFIX_BYTES + kept).await? {
-            return Ok(self.rest());
-        }
-        let mut message = self.received.split_to(PREFIX_BYTES + kept);
+        let mut message = self.take(&prefix, PREFIX_BYTES + kept).await?;
         // Also for a single request: a proxy that is still sending might lose the status.
         self.discard(bytes - kept).await?;
         let is_cut = kept < bytes;
-        if is_compressed {
+        if self.is_gzip && flag == COMPRESSED {
             take_turns().await;
             let mut plain = Vec::new();
             match decompress(&message[PREFIX_BYTES..], self.bytes_max + 1, &mut plain) {
@@ -160,18 +149,10 @@ impl Messages {
             true => Some(BadRequest::TooLarge { bytes_max: self.bytes_max }),
             false => self.fault_of_cost(&message)?,
         };
-        let Some(LastRequest(last)) = &self.last else {
-            return fault.map_or(Ok(Some(message)), |fault| Err(failure(fault)));
-        };
-        let is_large = message.len() > SMALL_BYTES && message[0] == PLAIN;
-        let kept = fault.map(Err).or_else(|| is_large.then(|| Ok(message.slice(PREFIX_BYTES..))));
-        if kept.is_some() {
+        if fault.is_some() {
             message = prefixed(sequence_of(&message[PREFIX_BYTES..]));
-            // The rest must not keep the buffer of this message.
-            self.received = Bytes::copy_from_slice(&self.received);
         }
-        *last.lock() = kept;
-        Ok(Some(message))
+        Ok(Some(Framed { message, fault }))
     }
 
     /// The receiver is mutable because the body is not `Sync`.
@@ -179,57 +160,60 @@ impl Messages {
         let Some(charge) = self.charge.as_ref().filter(|_| bytes > SMALL_BYTES) else {
             return Ok(());
         };
-        let charged = charge.on_message(bytes, !self.is_complete).await;
+        let charged = charge.on_message(bytes, self.is_stream).await;
         charged.map_err(failure)
     }
 
     fn fault_of_cost(&self, message: &[u8]) -> Result<Option<BadRequest>, axum::Error> {
-        // tonic rejects a message with another flag.
         if message[0] != PLAIN {
-            return Ok(None);
+            return Err(malformed("a message's compression flag does not match `grpc-encoding`"));
         }
         match request_cost::check(self.uri.path(), &message[PREFIX_BYTES..], self.bytes_max) {
             Ok(()) => Ok(None),
             Err(Fault::TooCostly(fault)) => Ok(Some(fault)),
-            // gRPC prescribes this status, which tonic gives to smaller messages.
-            Err(Fault::Undecodable) => {
-                Err(axum::Error::new(Status::internal("failed to decode Protobuf message")))
-            }
+            Err(Fault::Undecodable) => Err(malformed("failed to decode Protobuf message")),
         }
     }
 
-    /// Waits until this many bytes are there. False if the request ends before.
-    async fn receive(&mut self, bytes: usize) -> Result<bool, axum::Error> {
-        while self.received.len() < bytes {
+    /// Waits until some bytes are there. False if the request ends before.
+    async fn receive(&mut self) -> Result<bool, axum::Error> {
+        while self.received.is_empty() {
+            // An idle stream keeps no buffer.
+            self.received = Bytes::new();
             let Some(frame) = self.body.frame().await else {
                 self.body = Body::empty();
                 return Ok(false);
             };
-            let data = frame?.into_data().unwrap_or_default();
-            self.received = match std::mem::take(&mut self.received) {
-                earlier if earlier.is_empty() => data,
-                earlier => {
-                    let mut both = Vec::from(earlier);
-                    both.reserve_exact(data.len().max(bytes - both.len()));
-                    both.extend_from_slice(&data);
-                    both.into()
-                }
-            };
+            self.received = frame?.into_data().unwrap_or_default();
         }
         Ok(true)
     }
 
+    /// Continues `start` until it has this length. Bytes that arrive in one piece are not copied.
+    async fn take(&mut self, start: &[u8], length: usize) -> Result<Bytes, axum::Error> {
+        if start.is_empty() && length <= self.received.len() {
+            return Ok(self.received.split_to(length));
+        }
+        let mut whole = Vec::with_capacity(length);
+        whole.extend_from_slice(start);
+        while whole.len() < length {
+            if !self.receive().await? {
+                return Err(malformed("the request ends within a message"));
+            }
+            let part = self.received.len().min(length - whole.len());
+            whole.extend_from_slice(&self.received[..part]);
+            self.received.advance(part);
+        }
+        Ok(whole.into())
+    }
+
     async fn discard(&mut self, mut bytes: usize) -> Result<(), axum::Error> {
-        while bytes > 0 && self.receive(1).await? {
+        while bytes > 0 && self.receive().await? {
             let part = bytes.min(self.received.len());
             self.received.advance(part);
             bytes -= part;
         }
         Ok(())
-    }
-
-    fn rest(&mut self) -> Option<Bytes> {
-        Some(std::mem::take(&mut self.received)).filter(|rest| !rest.is_empty())
     }
 }
 
@@ -258,4 +242,9 @@ fn sequence_of(message: &[u8]) -> &[u8] {
 /// tonic ends the call with the status that it finds in an error of the body.
 pub(crate) fn failure(fault: impl Into<ApiError>) -> axum::Error {
     axum::Error::new(Status::from(fault.into()))
+}
+
+/// gRPC prescribes this status.
+fn malformed(message: &'static str) -> axum::Error {
+    axum::Error::new(Status::internal(message))
 }

@@ -39,24 +39,6 @@ pub(crate) struct Intake {
 #[derive(Clone)]
 pub(crate) struct Transcoded;
 
-/// Passes a call on to its gRPC service, unless it is rejected.
-pub(crate) async fn accept<F: Future<Output = Response>>(
-    intake: Intake,
-    mut request: Request,
-    next: impl FnOnce(Request) -> F,
-) -> Response {
-    audit::expect_grpc(&mut request);
-    let bytes_max = intake.sizes.at(request.uri().path());
-    let error = match intake.check(&request).and_then(|()| intake.charge(&mut request)) {
-        Ok(_charge) => return framing::read(bytes_max, request, next).await,
-        Err(error) => error,
-    };
-    if request.extensions().get::<Transcoded>().is_none() {
-        drop_body(request.into_body(), framing::PREFIX_BYTES + bytes_max).await;
-    }
-    Status::from(error).into_http()
-}
-
 /// Reads the body of a rejected request. Otherwise its connection might close, and a caller that is still sending would not
 /// get the error.
 pub(crate) async fn drop_body(body: Body, bytes_max: usize) {
@@ -68,6 +50,26 @@ pub(crate) async fn drop_body(body: Body, bytes_max: usize) {
 }
 
 impl Intake {
+    /// Prepares a call for its gRPC service. The charge must be kept until that has responded.
+    pub(crate) fn accept(
+        &self,
+        request: &mut Request,
+    ) -> Result<Option<Arc<CallCharge>>, ApiError> {
+        audit::expect_grpc(request);
+        self.check(request)?;
+        let charge = self.charge(request)?;
+        framing::limit(request, self.sizes.at(request.uri().path()));
+        Ok(charge)
+    }
+
+    pub(crate) async fn reject(&self, request: Request, error: ApiError) -> Response {
+        if request.extensions().get::<Transcoded>().is_none() {
+            let bytes_max = framing::PREFIX_BYTES + self.sizes.at(request.uri().path());
+            drop_body(request.into_body(), bytes_max).await;
+        }
+        Status::from(error).into_http()
+    }
+
     /// Health checks and the links of other cells have their own limits.
     fn charge(&self, request: &mut Request) -> Result<Option<Arc<CallCharge>>, ApiError> {
         let path = request.uri().path();

@@ -6,7 +6,6 @@ use std::io::Read as _;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::response::Response;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::bufread::GzEncoder;
@@ -15,11 +14,11 @@ use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 use prost_reflect::{DynamicMessage, MethodDescriptor};
 
-use crate::checks::framing::{self, LastRequest, PREFIX_BYTES, prefixed};
+use crate::checks::framing::{self, Framed, Messages, PREFIX_BYTES, prefixed};
 use crate::checks::request_cost::{Budget, MESSAGES_MAX};
 use crate::fuzz::requests;
 
-/// One item of the body that tonic reads.
+/// One item that a method reads.
 #[derive(Debug, PartialEq)]
 enum Passed {
     Message(Bytes),
@@ -83,30 +82,31 @@ fn read(
     chunk_bytes: usize,
 ) -> Vec<Passed> {
     let chunks: Vec<_> = body.chunks(chunk_bytes).map(Bytes::copy_from_slice).collect();
-    let request = Request::builder()
+    let mut request = Request::builder()
         .uri(format!("/{}/{}", method.parent_service().full_name(), method.name()))
         .header("grpc-encoding", "gzip")
         .body(Body::from_stream(stream::iter(chunks).map(Ok::<_, Infallible>)))
         .expect("the head is valid");
-    let mut passed = Vec::new();
-    let reading = framing::read(bytes_max, request, |request| collect(request, &mut passed));
-    drop(reading.now_or_never().expect("the whole body has arrived"));
-    passed
+    framing::limit(&mut request, bytes_max);
+    collect(request).now_or_never().expect("the whole body has arrived")
 }
 
-async fn collect(request: Request, passed: &mut Vec<Passed>) -> Response {
-    let last = request.extensions().get::<LastRequest>().cloned().unwrap_or_default();
-    let mut messages = request.into_body().into_data_stream();
-    while let Some(message) = messages.next().await {
-        passed.push(match message {
-            Ok(message) if last.check_size().is_ok() => {
-                Passed::Message(last.take_large().map_or(message, |large| prefixed(&large)))
-            }
-            Ok(sequence) => Passed::Dropped(sequence),
+async fn collect(request: Request) -> Vec<Passed> {
+    let Some(mut messages) = Messages::of_numbered(request.extensions()) else {
+        let messages = request.into_body().into_data_stream();
+        return messages.map(|one| one.map_or(Passed::Error, Passed::Message)).collect().await;
+    };
+    let mut passed = Vec::new();
+    while passed.last() != Some(&Passed::Error)
+        && let Some(framed) = messages.next().await.transpose()
+    {
+        passed.push(match framed {
+            Ok(Framed { message, fault: None }) => Passed::Message(message),
+            Ok(Framed { message, fault: Some(_) }) => Passed::Dropped(message),
             Err(_) => Passed::Error,
         });
     }
-    Response::default()
+    passed
 }
 
 /// The generated decoders reject a map with a wrong wire type, but [`DynamicMessage`] does not.

@@ -40,7 +40,6 @@ use crate::checks::call_headers::{MessageHeaders, Place};
 use crate::checks::fields::{
     IDEMPOTENCY_KEY_BYTES_MAX, close_frame_of, deadline_of, id_of, progress_of,
 };
-use crate::checks::framing::LastRequest;
 use crate::checks::grpc_status::{ApiError, BadRequest};
 use crate::checks::http_request::typed_post;
 use crate::services::grpc_service::grpc_service;
@@ -91,10 +90,15 @@ impl Connections {
         let scope = authorize(&request, Verb::Post)?;
         let caller = caller_of(&request)?;
         let headers = MessageHeaders::of_posts(&self.gateway, &caller, &request)?;
-        let post =
-            post_of(&caller, request.into_inner(), &headers, Place::Alone, self.payload_bytes_max);
+        let post = post_of(
+            &caller,
+            request.into_inner(),
+            &headers,
+            Place::Alone,
+            self.payload_bytes_max,
+            span,
+        );
         let (id, post) = post.map_err(ApiError::from)?;
-        let post = Post { trace: span.context().map(Box::new), ..post };
         Ok(self.gateway.calls.post(id, scope, post, deadline).await.map_err(ApiError::from)?)
     }
 
@@ -125,12 +129,11 @@ impl Connections {
             scope,
             payload_bytes_max: self.payload_bytes_max,
             post_timeout: self.post_timeout,
-            last: LastRequest::of(&request),
             headers,
         };
         let draining = self.gateway.draining().clone();
         let unread_max = self.stream_posts_in_flight_max;
-        let answers = request_streams::serve(request, unread_max, draining, |all| posts.run(all));
+        let answers = request_streams::serve(&request, unread_max, draining, |all| posts.run(all));
         Ok(Response::new(answers))
     }
 
@@ -214,7 +217,6 @@ struct Posts {
     scope: Scope,
     payload_bytes_max: usize,
     post_timeout: Duration,
-    last: LastRequest,
     headers: MessageHeaders,
 }
 
@@ -229,22 +231,14 @@ impl Posts {
             requests.next().await?
         {
             let mut span = begin_in_stream(POST_TO_CONNECTIONS);
-            let trace = span.context().map(Box::new);
             let post = post.unwrap_or_default();
             set_connection_id(&mut span, &post.connection_id);
+            let checked = self.check(post, requests.check_size(), &span);
             let answer = move |outcome: Result<(), ApiError>| {
                 end_in_stream(span, &outcome);
                 place.send(answer_of(sequence, outcome));
             };
-            if let Err(throttled) =
-                self.caller.take().and_then(|()| self.gateway.calls.charge_call(&self.caller))
-            {
-                answer(Err(throttled.into()));
-                continue;
-            }
-            match self.last.check_size().and_then(|()| {
-                post_of(&self.caller, post, &self.headers, Place::InStream, self.payload_bytes_max)
-            }) {
+            match checked {
                 Ok((id, post)) => {
                     // A slow client must not hold up the stream.
                     let (bytes, charge) = match post.progress {
@@ -256,14 +250,25 @@ impl Posts {
                         drop((room, charge));
                         answer(outcome.map_err(ApiError::from));
                     };
-                    let post = Post { trace, ..post };
                     let calls = &self.gateway.calls;
                     calls.post_then(id, self.scope.clone(), post, self.post_timeout, answer).await;
                 }
-                Err(bad) => answer(Err(bad.into())),
+                Err(error) => answer(Err(error)),
             }
         }
         Ok(())
+    }
+
+    fn check(
+        &self,
+        post: PostToConnectionRequest,
+        size: Result<(), BadRequest>,
+        span: &TraceSpan,
+    ) -> Result<(ConnectionId, Arc<Post>), ApiError> {
+        self.caller.take().and_then(|()| self.gateway.calls.charge_call(&self.caller))?;
+        size?;
+        let Posts { caller, headers, .. } = self;
+        Ok(post_of(caller, post, headers, Place::InStream, self.payload_bytes_max, span)?)
     }
 }
 
@@ -285,7 +290,8 @@ fn post_of(
     headers: &MessageHeaders,
     place: Place,
     payload_bytes_max: usize,
-) -> Result<(ConnectionId, Post), BadRequest> {
+    span: &TraceSpan,
+) -> Result<(ConnectionId, Arc<Post>), BadRequest> {
     headers.fill_key(&mut request.idempotency_key, place)?;
     let progress = progress_of(request.wait_for)?;
     let PostToConnectionRequest { connection_id, payload, wait_for: _, idempotency_key } = request;
@@ -308,5 +314,6 @@ fn post_of(
         Some(data_type) => typed_post(data_type, message.payload)?,
         None => Post::new(message),
     };
-    Ok((connection, Post { progress, idempotency_key, ..post }))
+    let trace = span.context().map(Box::new);
+    Ok((connection, Arc::new(Post { progress, idempotency_key, trace, ..post })))
 }

@@ -40,7 +40,6 @@ use crate::checks::audit::Audit;
 use crate::checks::authentication::caller_of;
 use crate::checks::call_headers::{MessageHeaders, Place};
 use crate::checks::fields::{TIMEOUT_MAX, close_frame_of, deadline_of};
-use crate::checks::framing::LastRequest;
 use crate::checks::grpc_status::{ApiError, BadRequest};
 use crate::checks::legacy;
 use crate::checks::request_cost::MESSAGES_MAX;
@@ -162,12 +161,11 @@ impl Groups {
             caller: caller_of(&request)?,
             payload_bytes_max: self.payload_bytes_max,
             timeout: self.timeout,
-            last: LastRequest::of(&request),
             headers: MessageHeaders::of(&request).map_err(ApiError::from)?,
         };
         let draining = self.gateway.draining().clone();
         let unread_max = self.stream_posts_in_flight_max;
-        Ok(Response::new(request_streams::serve(request, unread_max, draining, |all| {
+        Ok(Response::new(request_streams::serve(&request, unread_max, draining, |all| {
             stream.run(all)
         })))
     }

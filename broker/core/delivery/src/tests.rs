@@ -174,7 +174,7 @@ pub(super) fn group(name: &str) -> Topic {
 }
 
 pub(super) fn publish(name: &str, text: &'static str) -> AudienceRequest {
-    AudienceRequest::new(group(name), Command::Post(Post::new(Message::text(text))))
+    AudienceRequest::new(group(name), Command::Post(Post::new(Message::text(text)).into()))
 }
 
 pub(super) fn rpc_reply(reply: impl Into<Reply>) -> Result<PeerReply, Lost> {

@@ -109,7 +109,7 @@ fn actions(position: Position, post: Post) -> Vec<Action> {
         topic: topic(),
         except: [ID].into(),
         filter: "userId eq 'ann'".parse().ok(),
-        command: Command::Post(post),
+        command: Command::Post(post.into()),
         taken_over_after: None,
         only: None,
     };

@@ -14,7 +14,7 @@ use posthorn_proto::cluster::v1::{
 };
 use posthorn_session::histories::page::Page;
 use posthorn_types::connection::recent::IdempotencyKey;
-use posthorn_types::message::command::{AudienceRequest, Command};
+use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::history::{Gap, HistoryError, Start};
 use posthorn_types::message::outcome::{DeliverError, OtherCells, Reached};
 use posthorn_types::message::post::{Body, Stamping};
@@ -114,7 +114,7 @@ pub(super) fn encode_command(request: &AudienceRequest) -> Action {
 /// None if it is malformed, or for another stage.
 pub fn decode_command(stage: &Topic, command: &AudienceCommand) -> Option<AudienceRequest> {
     let mut request = for_cells::decode_for_audience(&command.request).ok()?;
-    if let Command::Post(post) = &mut request.command {
+    if let Some(post) = request.command.post_mut() {
         let wait_max = Duration::from_millis(command.wait_max_ms.into());
         post.idempotency_key = decode_key(&command.idempotency_key);
         post.wait_max = Some(wait_max).filter(|time| !time.is_zero());

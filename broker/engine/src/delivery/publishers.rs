@@ -165,12 +165,15 @@ impl Publishers {
             filter: None,
             taken_over_after: None,
             only: None,
-            command: Command::Post(Post {
-                from_user: sender.user_id(),
-                idempotency_key: key,
-                trace: span.context().map(Box::new),
-                ..Post::from(Body::Typed(content))
-            }),
+            command: Command::Post(
+                Post {
+                    from_user: sender.user_id(),
+                    idempotency_key: key,
+                    trace: span.context().map(Box::new),
+                    ..Post::from(Body::Typed(content))
+                }
+                .into(),
+            ),
         };
         let respond = move |reached: Result<Reached, DeliverError>| {
             // Members at a node that did not answer may stay connected without the message.
@@ -372,7 +375,7 @@ impl Publishers {
             source.part().into_iter().for_each(StreamPart::cut_short);
         }
         if let Some(end) = source.part().and_then(StreamPart::replacement)
-            && let Command::Post(Post { body: Body::Typed(content), .. }) = &mut request.command
+            && let Some(Post { body: Body::Typed(content), .. }) = request.command.post_mut()
         {
             content.stream = Some(end);
         }

@@ -113,7 +113,7 @@ impl Calls {
         &self,
         id: ConnectionId,
         scope: Scope,
-        post: Post,
+        post: Arc<Post>,
         deadline: Instant,
     ) -> Outcome {
         let request = ConnectionRequest { connection: id, command: Command::Post(post) };
@@ -128,7 +128,7 @@ impl Calls {
         &self,
         id: ConnectionId,
         scope: Scope,
-        post: Post,
+        post: Arc<Post>,
         timeout: Duration,
         respond: impl FnOnce(Outcome) + Send + 'static,
     ) {

@@ -55,7 +55,6 @@ struct Link {
 }
 
 /// A call that is valid and authorized.
-#[expect(clippy::large_enum_variant, reason = "a box would cost each post an allocation")]
 enum Work {
     Command(ConnectionRequest, Arc<Access>),
     Begun(BoxFuture<'static, CellAnswer>),
@@ -217,7 +216,7 @@ impl Performer {
         filtered: &FilteredCommand,
     ) -> Result<AudienceRequest, Failure> {
         let mut command = self.request_of(&filtered.command)?.command;
-        if let Command::Post(post) = &mut command {
+        if let Some(post) = command.post_mut() {
             let wait_max = Duration::from_millis(filtered.wait_max_ms.into());
             post.wait_max = Some(wait_max).filter(|time| !time.is_zero());
         }

@@ -243,7 +243,7 @@ impl Hubs {
                     idempotency_key: attempt.key,
                     ..post::Body::Typed(content).into()
                 };
-                call.send(Verb::Post, who, Command::Post(post)).await?;
+                call.send(Verb::Post, who, Command::Post(post.into())).await?;
                 StatusCode::ACCEPTED
             }
             Operation::Close(who) => {

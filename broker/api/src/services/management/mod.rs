@@ -321,7 +321,7 @@ impl Management {
         let done = match verb {
             Verb::Post => {
                 let trace = trace.map(Box::new);
-                let post = Post { trace, ..self.post_of(caller, head, body)? };
+                let post = Arc::new(Post { trace, ..self.post_of(caller, head, body)? });
                 self.gateway.calls.post(id, scope, post, deadline).await.map(|()| Done::Posted)
             }
             Verb::Get => {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_types::ids::CellId;
-use posthorn_types::message::command::{AudienceRequest, Command};
+use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::post::{Post, Stamping};
 use posthorn_types::trace::TraceContext;
@@ -65,7 +65,7 @@ impl<H: Host> Forwarding<H> {
         let mut need = Need::of(&request.command);
         let mut wait_max = None;
         let mut is_kept = false;
-        if let Command::Post(post) = &mut request.command {
+        if let Some(post) = request.command.post_mut() {
             is_kept = !post.body.is_transient() && self.history.rules.of(&request.topic).is_some();
             if is_kept {
                 self.prepare_for_history(post);
@@ -76,7 +76,7 @@ impl<H: Host> Forwarding<H> {
         }
         let mut forwarded = request.clone();
         let mut is_stamped = false;
-        if let Command::Post(post) = &mut forwarded.command {
+        if let Some(post) = forwarded.command.post_mut() {
             post.trace = trace.map(Box::new);
             is_stamped = post.stamping.take().is_some();
         }

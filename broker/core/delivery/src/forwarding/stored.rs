@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use posthorn_types::ids::CellId;
-use posthorn_types::message::command::Command;
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::post::Stamping;
 use posthorn_types::message::topic::Topic;
@@ -106,7 +105,7 @@ impl<H: Host> StoredPublishes<H> {
 
 fn with_stamp(mut call: CellCall, stamp: Bytes) -> CellCall {
     if let CellRequest::Command(request) = &mut call.request
-        && let Command::Post(post) = &mut Arc::make_mut(request).command
+        && let Some(post) = Arc::make_mut(request).command.post_mut()
     {
         post.stamping = Some(Box::new(Stamping::Given(stamp)));
     }

@@ -386,8 +386,10 @@ impl<H: Host> Partitions<H> {
         then: impl Then<Reached>,
     ) {
         let (post, except) = entry::decode(body, position);
-        let request =
-            AudienceRequest { except, ..AudienceRequest::new(topic.clone(), Command::Post(post)) };
+        let request = AudienceRequest {
+            except,
+            ..AudienceRequest::new(topic.clone(), Command::Post(post.into()))
+        };
         let (this, topic) = (self.clone(), topic.clone());
         let then = move |total: Total| {
             let reached = total.unwrap_or_else(|_| Reached::unknown_node());

@@ -15,7 +15,6 @@ use posthorn_types::message::topic::Topic;
 pub use crate::peers::rpc::{Envelope, Reply};
 
 /// A request for a run of another node. The sender lends the large parts, and the receiver owns them.
-#[expect(clippy::large_enum_variant, reason = "a request is encoded at once, and never stored")]
 pub enum PeerRequest<'a> {
     /// A command for one connection of the receiver.
     Connection(Cow<'a, ConnectionRequest>),

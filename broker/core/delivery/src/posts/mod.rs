@@ -54,7 +54,7 @@ pub struct Posts<H: Host> {
     disk: DiskId,
     /// Requests that wait until the replica is synchronized, by [`Reason`].
     queues: [Queue; 2],
-    flights: Flights<Pending>,
+    flights: Flights<Box<Pending>>,
 }
 
 /// Where a connection is, as far as this node knows.
@@ -105,9 +105,10 @@ struct Forwarded<H: Host> {
     posts: Arc<Posts<H>>,
     owner: NodeRun,
     ticket: Ticket,
-    pending: Pending,
+    pending: Box<Pending>,
 }
 
+/// It is boxed, because it moves through several closures and queues.
 struct Pending {
     request: ConnectionRequest,
     scope: Scope,
@@ -148,13 +149,19 @@ impl<H: Host> Posts<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let pending =
-            Pending { request, scope, deadline, rejections: 0, is_from_peer: false, responder };
+        let pending = Box::new(Pending {
+            request,
+            scope,
+            deadline,
+            rejections: 0,
+            is_from_peer: false,
+            responder,
+        });
         // It must not overtake those that wait.
         let waits = self.queue(Reason::Unknown).has(pending.request.connection);
         let unsent = if waits { Some((pending, Reason::Unknown)) } else { self.try_send(pending) };
         if let Some((pending, reason)) = unsent {
-            self.wait(pending, reason);
+            self.wait(*pending, reason);
         }
     }
 
@@ -191,7 +198,7 @@ impl<H: Host> Posts<H> {
                 is_from_peer: true,
                 responder,
             };
-            return drop(self.enter(None, pending));
+            return drop(self.enter(None, Box::new(pending)));
         }
         if let Some(handle) = own {
             return self.deliver(&handle, &request.command, responder);
@@ -247,7 +254,7 @@ impl<H: Host> Posts<H> {
     }
 
     /// Returns the request if it must wait until the replica is synchronized.
-    fn try_send(self: &Arc<Self>, pending: Pending) -> Option<(Pending, Reason)> {
+    fn try_send(self: &Arc<Self>, pending: Box<Pending>) -> Option<(Box<Pending>, Reason)> {
         let id = pending.request.connection;
         let location = self.find(id, &pending.scope);
         match &location {
@@ -272,14 +279,14 @@ impl<H: Host> Posts<H> {
     fn enter(
         self: &Arc<Self>,
         target: Option<NodeRun>,
-        pending: Pending,
-    ) -> Option<(Ticket, Pending)> {
+        pending: Box<Pending>,
+    ) -> Option<(Ticket, Box<Pending>)> {
         let id = pending.request.connection;
         let entered = self.flights.enter(id, target, pending);
         entered.map_err(|hold| self.on_hold(id, hold, Err(DeliverError::BUSY))).ok()
     }
 
-    fn dispatch(self: &Arc<Self>, location: &Location<H>, ticket: Ticket, pending: Pending) {
+    fn dispatch(self: &Arc<Self>, location: &Location<H>, ticket: Ticket, pending: Box<Pending>) {
         let request = pending.request.clone();
         let posts = self.clone();
         match *location {
@@ -308,7 +315,7 @@ impl<H: Host> Posts<H> {
         }
     }
 
-    fn on_answer(self: &Arc<Self>, ticket: Ticket, mut pending: Pending, answered: Answered) {
+    fn on_answer(self: &Arc<Self>, ticket: Ticket, mut pending: Box<Pending>, answered: Answered) {
         let id = pending.request.connection;
         let command = &pending.request.command;
         let answer = match answered {
@@ -324,7 +331,7 @@ impl<H: Host> Posts<H> {
         self.on_hold(id, hold, answered);
     }
 
-    fn on_hold(self: &Arc<Self>, id: ConnectionId, hold: Hold<Pending>, answered: Answered) {
+    fn on_hold(self: &Arc<Self>, id: ConnectionId, hold: Hold<Box<Pending>>, answered: Answered) {
         match hold {
             Hold::First => self.clone().resume_later(id, self.host.now()),
             Hold::Behind => (),
@@ -365,15 +372,15 @@ impl<H: Host> Posts<H> {
                 || now >= since + MOVE_MAX
                 || own.deadline <= now + 2 * DEADLINE_RESOLUTION
         };
-        for failed in self.flights.resume(id, is_lost, is_late) {
+        for failed in self.flights.resume(id, is_lost, |own| is_late(own)) {
             match has_ended {
-                true => self.wait(failed, Reason::Unknown),
+                true => self.wait(*failed, Reason::Unknown),
                 false => failed.fail(DeliverError::MOVED),
             }
         }
         loop {
             let is_due = |own: &Pending| now >= since + own.pause();
-            match self.flights.next(id, location.run(), is_due) {
+            match self.flights.next(id, location.run(), |own| is_due(own)) {
                 Next::Send(ticket, pending) => self.dispatch(&location, ticket, pending),
                 Next::Wait => return self.resume_later(id, since),
                 Next::Done => return,
@@ -434,7 +441,7 @@ impl<H: Host> Posts<H> {
             for pending in waiting {
                 if known != Known::Everything || pending.deadline <= self.host.now() {
                     pending.fail(DeliverError::NO_QUORUM);
-                } else if let Some((pending, _)) = self.try_send(pending) {
+                } else if let Some((pending, _)) = self.try_send(Box::new(pending)) {
                     pending.fail(DeliverError::Gone);
                 }
             }

@@ -183,7 +183,7 @@ impl Overload {
             };
             self.links.link.submit(self.now(), call);
         }
-        let post = Command::Post(Post::new(Message::text("news")));
+        let post = Command::Post(Post::new(Message::text("news")).into());
         let request = AudienceRequest::new(topic_of(sender), post);
         let answer = self.answer.clone();
         let then = Box::new(move |total: Result<Reached, _>| {

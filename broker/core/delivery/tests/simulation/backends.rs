@@ -105,14 +105,19 @@ impl Call {
         Command::Change(match &self.what {
             What::Send { progress, expires, has_key } => {
                 let text = self.id.to_string();
-                return Command::Post(Post {
-                    progress: *progress,
-                    time_to_live: expires.then_some(TIME_TO_LIVE),
-                    idempotency_key: has_key.then(|| IdempotencyKey::new("backend", &text)),
-                    ..Post::new(Message::text(text))
-                });
+                return Command::Post(
+                    Post {
+                        progress: *progress,
+                        time_to_live: expires.then_some(TIME_TO_LIVE),
+                        idempotency_key: has_key.then(|| IdempotencyKey::new("backend", &text)),
+                        ..Post::new(Message::text(text))
+                    }
+                    .into(),
+                );
             }
-            What::SendIf(_) => return Command::Post(Post::new(Message::text(self.id.to_string()))),
+            What::SendIf(_) => {
+                return Command::Post(Post::new(Message::text(self.id.to_string())).into());
+            }
             What::Tag(value) => Change::SetTags([("plan".into(), (**value).into())].into()),
             What::Count => return Command::Get,
             What::Join(group) => Change::AddToGroups(vec![group.clone()], Replay::default()),

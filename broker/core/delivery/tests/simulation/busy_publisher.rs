@@ -79,7 +79,7 @@ impl Scenario {
 
     /// Returns the number of members that have accepted the message.
     fn publish(&mut self, group: &str) -> u64 {
-        let post = Command::Post(Post::new(Message::text("news")));
+        let post = Command::Post(Post::new(Message::text("news")).into());
         let request = AudienceRequest::new(topic_of(group), post);
         let deadline = self.world.start + self.world.now + Duration::from_secs(5);
         let (respond, total) = mpsc::channel();

@@ -126,7 +126,7 @@ fn a_node_that_lacks_a_history_publishes_to_it_from_its_first_moment() {
     for _ in 0..1000 {
         world.step();
         let Some(process) = &world.machines[LACKING].process else { continue };
-        let post = Command::Post(Post::new(Message::text("1")));
+        let post = Command::Post(Post::new(Message::text("1")).into());
         let request = AudienceRequest::new(topic_of("order-0"), post);
         let outcomes = outcomes.clone();
         let report = move |total: Result<Reached, _>| outcomes.lock().extend(total);
@@ -275,7 +275,7 @@ impl World {
                     idempotency_key: Some(IdempotencyKey::new("orders", &name)),
                     ..Post::new(Message::text(json!({ "group": name }).to_string()))
                 };
-                (Some(Audience::Group(name.into())), Command::Post(post))
+                (Some(Audience::Group(name.into())), Command::Post(post.into()))
             }
             (Step::End, End::Close) => {
                 let frame = CloseFrame { code: CLOSE_CODE, reason: "".into() };

@@ -261,7 +261,7 @@ impl World {
                     is_awaited: is_awaited(group, *message),
                     ..Post::new(Message::text(text))
                 };
-                let request = AudienceRequest::new(topic, Command::Post(post));
+                let request = AudienceRequest::new(topic, Command::Post(post.into()));
                 process.delivery.publisher.send(
                     request,
                     deadline,

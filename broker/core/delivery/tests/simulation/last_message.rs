@@ -30,7 +30,7 @@ impl World {
             return;
         };
         let Some(process) = &self.machines[index].process else { return };
-        let post = Command::Post(Post::new(Message::text(MESSAGE.to_string())));
+        let post = Command::Post(Post::new(Message::text(MESSAGE.to_string())).into());
         let deadline = self.start + self.now + Duration::from_secs(1);
         process.delivery.publisher.send(
             AudienceRequest::new(topic, post),

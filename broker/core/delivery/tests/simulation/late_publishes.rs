@@ -138,7 +138,7 @@ impl World {
                         ..post_of(&json!({ "repeated": number }))
                     },
                 };
-                let request = AudienceRequest::new(topic, Command::Post(post));
+                let request = AudienceRequest::new(topic, Command::Post(post.into()));
                 let then =
                     move |total: Total| report(total.is_ok_and(|reached| reached.is_whole()));
                 delivery.publisher.send(request, deadline, None, Box::new(then));

@@ -189,7 +189,7 @@ impl World {
         let post = Post { idempotency_key, ..Post::from(Body::Typed(content)) };
         let outcome = attempt.outcome.clone();
         process.delivery.publisher.send(
-            AudienceRequest::new(topic_of(GROUP), Command::Post(post)),
+            AudienceRequest::new(topic_of(GROUP), Command::Post(post.into())),
             self.start + self.now + TIMEOUT,
             None,
             Box::new(move |total| *outcome.lock() = Some(total)),

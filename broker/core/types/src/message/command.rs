@@ -13,7 +13,8 @@ use crate::message::topic::Topic;
 
 #[derive(Debug, Clone)]
 pub enum Command {
-    Post(Post),
+    /// Shared, because a command is moved and cloned often, and a post is large.
+    Post(Arc<Post>),
     /// Describes a connection, or counts those of a topic.
     Get,
     /// Lists the connections of a topic with the lowest IDs.
@@ -86,6 +87,12 @@ impl Command {
             Command::Post(post) => Some(post),
             Command::Get | Command::List { .. } | Command::Change(_) | Command::Keyed(..) => None,
         }
+    }
+
+    /// Clones of the command keep their post.
+    pub fn post_mut(&mut self) -> Option<&mut Post> {
+        let Command::Post(post) = self else { return None };
+        Some(Arc::make_mut(post))
     }
 
     pub fn change(&self) -> Option<&Change> {

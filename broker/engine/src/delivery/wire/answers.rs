@@ -187,6 +187,9 @@ pub fn decode_answer(
     connection_id: ConnectionId,
     answer: Bytes,
 ) -> Result<CommandResult, DeliverError> {
+    if answer.is_empty() {
+        return Ok(CommandResult::Done);
+    }
     // If the answer is unreadable, the request has arrived but its outcome is unknown.
     let answer = wire::OwnerReply::decode(answer).map_err(|_| DeliverError::Unknown)?;
     // The same applies to outcomes that only later releases know.

@@ -29,6 +29,6 @@ pub fn decode_for_connection(frame: &[u8]) -> Result<ConnectionRequest, Malforme
 /// It copies the payload. Otherwise a message that waits for its client would keep its whole batch in memory.
 fn decode(frame: &[u8]) -> Result<PeerRequest, Malformed> {
     let request = wire::OwnerRequest::decode(frame).map_err(|_| Malformed)?;
-    let request = wire::OwnerRequest { owner: Some(wire::NodeRun::default()), ..request };
-    decode_for_owner(request).map(|(_, request)| request)
+    let mut request = wire::OwnerRequest { owner: Some(wire::NodeRun::default()), ..request };
+    decode_for_owner(&mut request).map(|(_, request)| request)
 }

@@ -73,10 +73,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
         },
         except: [ID].into(),
         filter: "userId eq 'ann'".parse().ok(),
-        command: Command::Post(Post {
-            from_user: Some("ann".into()),
-            ..Post::new(Message::text("hi"))
-        }),
+        command: Command::Post(
+            Post { from_user: Some("ann".into()), ..Post::new(Message::text("hi")) }.into(),
+        ),
         taken_over_after: None,
         only: None,
     };

@@ -242,18 +242,21 @@ pub(super) fn encode_broadcast(owner: NodeRun, broadcast: &Broadcast, span: &Tra
 }
 
 pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed> {
-    decode_for_owner(wire::OwnerRequest::decode(frame).map_err(|_| Malformed)?)
+    // It is too large to be moved for each post.
+    let mut request = wire::OwnerRequest::default();
+    request.merge(frame).map_err(|_| Malformed)?;
+    decode_for_owner(&mut request)
 }
 
-fn decode_for_owner(request: wire::OwnerRequest) -> Result<(NodeRun, PeerRequest), Malformed> {
+fn decode_for_owner(request: &mut wire::OwnerRequest) -> Result<(NodeRun, PeerRequest), Malformed> {
     let owner = decode_run(request.owner)?;
-    let trace = trace::decode(request.trace);
+    let trace = trace::decode(request.trace.take());
     let key = request.change_key;
     let change = |change| Command::Change(change).with_change_key(key);
-    let command = match request.command.ok_or(Malformed)? {
+    let command = match request.command.take().ok_or(Malformed)? {
         WireCommand::Post(post) => {
             let trace = trace.map(Box::new);
-            Command::Post(Post { trace, ..decode_post(post)? })
+            Command::Post(Post { trace, ..decode_post(post)? }.into())
         }
         WireCommand::Get(wire::GetCommand {}) => Command::Get,
         WireCommand::AddToGroups(groups) => change(decode_join(groups)),
@@ -304,7 +307,7 @@ fn decode_audience_request(
     let command = match request.command {
         None => Command::Get,
         Some(TopicCommand::Publish(publish)) => {
-            Command::Post(Post { trace: trace.map(Box::new), ..decode_publish(publish)? })
+            Command::Post(Post { trace: trace.map(Box::new), ..decode_publish(publish)? }.into())
         }
         Some(TopicCommand::AddToGroups(groups)) => change(decode_join(groups)),
         Some(TopicCommand::RemoveFromGroups(groups)) => {
@@ -556,7 +559,7 @@ mod tests {
     fn a_message_for_one_connection_keeps_its_type_and_metadata() {
         let metadata = decode_metadata([("key".to_owned(), "value".to_owned())].into());
         let content = Content::new(DataType::Text, "1").with_metadata(metadata);
-        let command = Command::Post(Body::Typed(content.clone()).into());
+        let command = Command::Post(Post::from(Body::Typed(content.clone())).into());
         let request = ConnectionRequest { connection: ConnectionId::from_random([1; 16]), command };
         let owner = NodeRun { node: NodeId(1), incarnation: 1 };
         let decoded = decode_request(encode_request(Some(owner), &request, &TraceSpan::default()));

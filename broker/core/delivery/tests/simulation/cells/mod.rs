@@ -282,7 +282,7 @@ impl Fleet {
         let world = &self.worlds[cell];
         let mut attempt = Attempt { log, cell, until: world.now, outcome: Arc::default() };
         if let Some(node) = ready_node(world, &mut self.chance) {
-            let mut request = AudienceRequest::new(topic, Command::Post(post));
+            let mut request = AudienceRequest::new(topic, Command::Post(post.into()));
             attempt.until += TIMEOUT;
             let deadline = world.start + attempt.until;
             let on_own = node.forwarding.forward(&mut request, deadline, None, attempt.then());
