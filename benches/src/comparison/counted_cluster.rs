@@ -1,211 +1,160 @@
-//! Two nodes under callgrind, and the calls whose instructions are counted.
+//! Two nodes under callgrind, and the calls whose work is counted.
 //!
-//! Backends call one node, and the clients are at the other. Calls are made one at a time, because the way in which concurrent
-//! calls share their work depends on timing.
+//! Calls are made one at a time, because the way in which concurrent calls share their work depends
+//! on timing. For the same reason, a stream has one batch in flight.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::ValueEnum;
-use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::post;
 use posthorn_chaos::raw::frame;
+use serde_json::json;
 
 use super::caller::{Caller, Delivery, Message};
 use super::callgrind::{Callgrind, Counter};
-use super::deployment::{Group, Protocol, Purpose, Setup};
-use super::grpc::Grpc;
-use super::handshake::Handshake;
-use super::http::Http;
-use super::posthorn::{self, Posthorn};
-use super::readers::{Readers, payload};
-use super::{Samples, backend};
+use super::counts::Counts;
+use super::counts::driver::{Driver, plain_token};
+use super::counts::gateway::Gateway;
+use super::counts::operation::{Operation, Transport};
+use super::deployment::Group;
+use super::posthorn;
+use super::readers::Readers;
 use crate::client::Client;
 use crate::frames::TEXT;
-use crate::stream::Stream;
-use crate::usage::process;
 
-const CLIENTS_NODE: usize = 0;
-const CALLED_NODE: usize = 1;
 const ONE_MEMBER: Group = Group::Plain(0);
 const MANY_MEMBERS: Group = Group::Plain(1);
-/// So many that a publish reaches them in slices.
-const MEMBERS: u64 = 300;
 /// Before the count, so that what happens once is left out.
 const WARM_UP_CALLS: usize = 10;
 /// Lets the nodes finish what follows the last call, such as acknowledgements.
 const AFTERMATH: Duration = Duration::from_millis(50);
-/// Under callgrind, everything takes fifty times as long.
-const PATIENT_CLUSTER: &str = concat!(
-    "  heartbeat_ms: 1000\n  election_timeout_ms: 10000\n",
-    "  lease_renew_interval_ms: 5000\n  lease_ms: 30000\n  node_timeout_ms: 60000\n",
-);
-/// Pings would count as instructions of something else.
-const PATIENT_LISTENERS: &str = concat!(
-    "edge: { listen: '{ip}:0', ping_interval_s: none, handshake_timeout_ms: 60000 }\n",
-    "api: { listen: '{ip}:0', insecure: true, post_timeout_ms: 30000 }\n",
-);
-
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Operation {
-    GrpcPost,
-    HttpPost,
-    GrpcPublish,
-    JsonPublish,
-    HttpPublish,
-    HubPublish,
-    /// A client's request to an HTTP backend, with its reply.
-    HttpRequest,
-    GrpcRequest,
-    /// The node itself replies.
-    MockRequest,
-    /// To one member of a large group.
-    Delivery,
-    /// The backend gives the client a new user and a new group.
-    Connect,
-}
 
 pub struct CountedCluster {
+    gateway: Gateway,
     pub counter: Counter,
-    server: Posthorn,
-    member_id: String,
+    /// The connection IDs of the large group's members. Posts go to the first ones.
+    member_ids: Vec<String>,
     readers: Readers,
 }
 
-impl Operation {
-    pub fn name(self) -> String {
-        self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
-    }
-
-    fn calls_per_round(self) -> usize {
-        match self {
-            Operation::Delivery => 10,
-            Operation::Connect => 40,
-            Operation::MockRequest => 1000,
-            _ => 150,
-        }
-    }
-
-    /// The clients that get a message through one call, besides the caller.
-    fn recipients(self) -> u64 {
-        match self {
-            Operation::GrpcPost
-            | Operation::HttpPost
-            | Operation::GrpcPublish
-            | Operation::JsonPublish
-            | Operation::HttpPublish
-            | Operation::HubPublish => 1,
-            Operation::Delivery => MEMBERS,
-            Operation::HttpRequest
-            | Operation::GrpcRequest
-            | Operation::MockRequest
-            | Operation::Connect => 0,
-        }
-    }
-}
-
 impl CountedCluster {
-    pub async fn start(binary: PathBuf) -> io::Result<CountedCluster> {
-        let callgrind = Callgrind::new()?;
-        let setup = Setup { nodes: 2, purpose: Purpose::Calls, credentials: None };
-        let builder = Cluster::of(setup.nodes.into()).one_voter().launch(callgrind.launch(binary));
-        let builder = builder.cluster_keys(PATIENT_CLUSTER).settings(PATIENT_LISTENERS);
-        let server = Posthorn::start_from(builder, &setup).await?;
+    pub async fn start(binary: &Path, transport: Transport) -> io::Result<CountedCluster> {
+        let callgrind = Callgrind::new(binary)?;
+        let gateway = Gateway::start(callgrind.launch().await?, transport).await?;
         let mut readers = Readers::default();
-        let (mut member, frames) = handshake(&server, ONE_MEMBER).perform().await?;
-        let member_id = member.id().await?;
-        readers.add((member, frames), None);
-        for _ in 0..MEMBERS {
-            readers.add(handshake(&server, MANY_MEMBERS).perform().await?, None);
+        readers.add(gateway.handshake(ONE_MEMBER).perform().await?, None);
+        let members = match transport {
+            Transport::Tls => Operation::StreamPost.recipients(),
+            Transport::Plain => Operation::Delivery.recipients(),
+        };
+        let mut member_ids = Vec::new();
+        for _ in 0..members {
+            let (mut member, frames) = gateway.handshake(MANY_MEMBERS).perform().await?;
+            member_ids.push(member.id().await?);
+            readers.add((member, frames), None);
         }
-        let processes = (0..server.cluster.len()).map(|node| process(&server.cluster, node));
-        let counter = callgrind.count(processes.collect()).await?;
-        Ok(CountedCluster { counter, server, member_id, readers })
+        let counter = callgrind.count(gateway.processes()).await?;
+        Ok(CountedCluster { gateway, counter, member_ids, readers })
     }
 
-    /// The instructions of both nodes for one operation, in each round.
-    pub async fn count(&mut self, operation: Operation, rounds: usize) -> io::Result<Samples> {
+    /// The counts of both nodes for one operation, in each round.
+    pub async fn count(&mut self, operation: Operation, rounds: usize) -> io::Result<Vec<Counts>> {
         let calls = operation.calls_per_round();
-        let mut caller = self.caller(operation, WARM_UP_CALLS + rounds * calls).await?;
+        let mut driver = self.driver(operation, WARM_UP_CALLS + rounds * calls).await?;
         let mut turns = 0..;
-        self.make(&mut caller, operation, turns.by_ref().take(WARM_UP_CALLS)).await?;
-        let mut samples = Samples::default();
+        self.make(&mut driver, operation, turns.by_ref().take(WARM_UP_CALLS)).await?;
+        let mut samples = Vec::new();
         for _ in 0..rounds {
-            let instructions =
-                self.make(&mut caller, operation, turns.by_ref().take(calls)).await?;
-            samples.add(instructions / calls as f64 / operation.recipients().max(1) as f64);
+            let counts = self.make(&mut driver, operation, turns.by_ref().take(calls)).await?;
+            samples.push(counts.divided_by(operation.per_round()));
         }
         Ok(samples)
     }
 
-    /// Returns the instructions of these calls.
+    /// Returns the counts of these calls.
     async fn make(
         &mut self,
-        caller: &mut Caller,
+        driver: &mut Driver,
         operation: Operation,
         turns: impl Iterator<Item = usize>,
-    ) -> io::Result<f64> {
+    ) -> io::Result<Counts> {
         for turn in turns {
-            let expected = self.readers.received() + operation.recipients();
-            caller.call(turn).await?;
+            let expected = self.readers.received() + operation.recipients() as u64;
+            driver.call(turn).await?;
             self.readers.reach(expected).await?;
         }
         tokio::time::sleep(AFTERMATH).await;
         self.counter.take().await
     }
 
-    async fn caller(&self, operation: Operation, calls: usize) -> io::Result<Caller> {
-        let text = payload(0);
-        let publish = |group| Message::Publish(Box::new(posthorn::grpc_publish(group, &text)));
+    async fn driver(&self, operation: Operation, calls: usize) -> io::Result<Driver> {
+        let text = &operation.payload();
+        let id = &self.member_ids[0];
         match operation {
-            Operation::GrpcPost => {
-                self.grpc(Message::Post(posthorn_chaos::post(&self.member_id, &text))).await
+            Operation::GrpcPost | Operation::GrpcPost32k => self.poster(plain_token(), text).await,
+            Operation::JwtPost => self.poster(&self.gateway.jwt(), text).await,
+            Operation::StreamPost | Operation::StreamPost32k => {
+                let ids = &self.member_ids[..operation.recipients()];
+                let posts = ids.iter().map(|id| post(id, text)).collect();
+                Driver::stream(self.gateway.channel().await?, posts).await
             }
-            Operation::HttpPost => self.http(posthorn::post(&self.member_id, &text)).await,
-            Operation::GrpcPublish => self.grpc(publish(ONE_MEMBER)).await,
-            Operation::JsonPublish => self.http(posthorn::json_publish(ONE_MEMBER, &text)).await,
-            Operation::HttpPublish => self.http(posthorn::publish(ONE_MEMBER, &text)).await,
-            Operation::HubPublish => self.http(posthorn::hub_publish(ONE_MEMBER, &text)).await,
-            Operation::HttpRequest => self.requester(Protocol::Http).await,
-            Operation::GrpcRequest => self.requester(Protocol::Grpc).await,
+            Operation::HttpPost | Operation::HttpPost32k => {
+                self.http(posthorn::post(id, text)).await
+            }
+            Operation::Sigv4Post => {
+                let posts = (0..calls).map(|turn| self.gateway.signed_post(id, text, turn));
+                Ok(Caller::Http(self.gateway.http().await?, posts.collect()).into())
+            }
+            Operation::HttpRequest => self.requester("http", text).await,
+            Operation::HttpRequest32k => self.requester("large", text).await,
+            Operation::LambdaRequest8k => self.requester("lambda", text).await,
+            Operation::GrpcPublish => self.publisher(ONE_MEMBER, text).await,
+            Operation::JsonPublish => self.http(posthorn::json_publish(ONE_MEMBER, text)).await,
+            Operation::HttpPublish => self.http(posthorn::publish(ONE_MEMBER, text)).await,
+            Operation::HubPublish => self.http(posthorn::hub_publish(ONE_MEMBER, text)).await,
+            Operation::GrpcRequest => self.requester("grpc", text).await,
             Operation::MockRequest => {
                 let mut client = self.client().await?;
                 let reply = client.id().await?;
                 let frame = frame(0x80 | TEXT, br#"{"action":"whoami"}"#);
-                Ok(Caller::Requests { client, frame, reply })
+                Ok(Caller::Requests { client, frame, reply }.into())
             }
-            Operation::Delivery => self.grpc(publish(MANY_MEMBERS)).await,
+            Operation::Delivery => self.publisher(MANY_MEMBERS, text).await,
             Operation::Connect => {
                 let groups = (0..calls).map(Group::New);
-                let handshakes = groups.map(|group| (group, handshake(&self.server, group)));
-                Ok(Caller::Connects { handshakes: handshakes.collect(), clients: Vec::new() })
+                let handshakes = groups.map(|group| (group, self.gateway.handshake(group)));
+                Ok(Caller::Connects { handshakes: handshakes.collect(), clients: Vec::new() }
+                    .into())
             }
         }
     }
 
-    async fn http(&self, request: Bytes) -> io::Result<Caller> {
-        let stream = Stream::connect(self.server.cluster.node(CALLED_NODE).at("api"), None).await?;
-        Ok(Caller::Http(Http::new(stream), vec![request]))
+    async fn poster(&self, token: &str, text: &str) -> io::Result<Driver> {
+        let post = Box::new(post(&self.member_ids[0], text));
+        Ok(Driver::Post { channel: self.gateway.channel().await?, token: token.to_owned(), post })
     }
 
-    async fn grpc(&self, message: Message) -> io::Result<Caller> {
-        let grpc = Grpc::connect(self.server.cluster.node(CALLED_NODE).at("api"), None).await?;
-        Ok(Caller::Grpc(grpc, vec![Delivery { message, received: None }]))
+    async fn http(&self, request: Bytes) -> io::Result<Driver> {
+        Ok(Caller::Http(self.gateway.http().await?, vec![request]).into())
     }
 
-    async fn requester(&self, protocol: Protocol) -> io::Result<Caller> {
-        let request = posthorn::request(protocol, &payload(0)).to_string();
+    /// The route's backend must reply with the same text.
+    async fn requester(&self, route: &str, text: &str) -> io::Result<Driver> {
+        let request = json!({ "action": route, "data": text }).to_string();
         let frame = frame(0x80 | TEXT, request.as_bytes());
-        Ok(Caller::Requests { client: self.client().await?, frame, reply: backend::reply() })
+        Ok(Caller::Requests { client: self.client().await?, frame, reply: text.to_owned() }.into())
+    }
+
+    async fn publisher(&self, group: Group, text: &str) -> io::Result<Driver> {
+        let message = Message::Publish(Box::new(posthorn::grpc_publish(group, text)));
+        let deliveries = vec![Delivery { message, received: None }];
+        Ok(Caller::Grpc(self.gateway.grpc().await?, deliveries).into())
     }
 
     /// A client that gets no publishes.
     async fn client(&self) -> io::Result<Client> {
-        Ok(handshake(&self.server, Group::Plain(2)).perform().await?.0)
+        Ok(self.gateway.handshake(Group::Plain(2)).perform().await?.0)
     }
-}
-
-fn handshake(server: &Posthorn, group: Group) -> Handshake {
-    server.handshake(CLIENTS_NODE, group, None, None)
 }

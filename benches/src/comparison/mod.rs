@@ -7,6 +7,7 @@ mod calls;
 mod centrifugo;
 mod counted_cluster;
 mod counters;
+mod counts;
 mod credentials;
 mod deployment;
 mod dist;

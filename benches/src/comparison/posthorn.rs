@@ -21,7 +21,7 @@ use super::http;
 use crate::client::edge;
 
 const AUTHORIZATION: &str = "Bearer the token of the load generator";
-const TOKEN_SHA256: &str = "3624ed66bbd56c4ddf9d0d4463df67ddff1dfddfe47eb71ca48ccd98f0bc0bea";
+pub const TOKEN_SHA256: &str = "3624ed66bbd56c4ddf9d0d4463df67ddff1dfddfe47eb71ca48ccd98f0bc0bea";
 const STAGE_WITH_HISTORY: &str =
     "{ history: [{ groups: 'room-*', age_max_s: 300, messages_max: 10000, bytes_max: 1048576 }] }";
 pub const POST: Method = Method {
@@ -179,7 +179,7 @@ fn headers(authorization: &str) -> String {
     format!("Authorization: {authorization}\r\nContent-Type: text/plain\r\n")
 }
 
-fn name(group: Group) -> String {
+pub fn name(group: Group) -> String {
     match group {
         Group::Plain(number) => format!("user-{number}"),
         Group::WithHistory(number) => format!("room-{number}"),
