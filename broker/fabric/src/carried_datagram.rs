@@ -6,7 +6,8 @@
 //!
 //! To QUIC, the prefix is a long header of an unknown version. So it begins no valid datagram, and nodes of earlier releases
 //! ignore it. The tag proves that the sender knows the cluster's ID: a stranger can neither use a node as a carrier, nor ask
-//! it for copies. With IPv4, an envelope around QUIC's largest datagram still fits a packet of 1,500 bytes.
+//! it for copies. With IPv4, an envelope around the datagrams that QUIC chooses for Ethernet still fits 1,500 bytes.
+//! Where an envelope does not fit, QUIC notices the losses, and sends smaller datagrams.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -50,7 +50,7 @@ const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// returns to 1,200 bytes if large datagrams get lost. Ten must fit into one system call of 64 KiB.
 ///
 /// The search halves the distance to 1,200 bytes. So on Ethernet it ends at 1,452, which leaves room
-/// for the envelope of a carried datagram.
+/// for the envelope of a carried datagram. With a node of 0.7.0, it ends at that node's limit of 1,472.
 const POSTS_DATAGRAM_BYTES_MAX: u16 = 5_250;
 
 /// Streams that a peer may open before it has introduced itself.

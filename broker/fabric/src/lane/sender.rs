@@ -47,6 +47,8 @@ pub(crate) struct SenderLane<T> {
     /// How many answers we have received, and how many we have acknowledged.
     seen: u64,
     seen_reported: u64,
+    /// They are acknowledged again, even if there are no new ones.
+    must_report: bool,
     /// A lower bound of all deadlines.
     earliest: Option<Instant>,
     looked_at: Option<Instant>,
@@ -90,6 +92,7 @@ impl<T> SenderLane<T> {
             received: 0,
             seen: 0,
             seen_reported: 0,
+            must_report: false,
             earliest: None,
             looked_at: None,
             outcomes: VecDeque::new(),
@@ -151,6 +154,11 @@ impl<T> SenderLane<T> {
         self.seen_reported = self.seen;
         self.is_attached = true;
         Ok(())
+    }
+
+    /// Sends a short record that changes nothing at the receiver.
+    pub(crate) fn probe(&mut self) {
+        self.must_report = true;
     }
 
     pub(crate) fn on_detached(&mut self) {
@@ -227,7 +235,8 @@ impl<T> SenderLane<T> {
         // The receiver enforces the window by the answers we acknowledged, so acknowledge before
         // the next frame.
         let unreported = self.seen - self.seen_reported;
-        if (has_frame && unreported > 0)
+        if std::mem::take(&mut self.must_report)
+            || (has_frame && unreported > 0)
             || unreported >= (self.peer_limits.unanswered_max / 4).max(1)
         {
             self.seen_reported = self.seen;

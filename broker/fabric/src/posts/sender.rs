@@ -35,6 +35,10 @@ const POSTED_MAX: usize = 512;
 /// peers that are reachable but do not keep the lane.
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// A lane that keeps sending without hearing anything adds a short record this often. QUIC notices
+/// that a path drops large datagrams only when a small one arrives, and each frame postpones its own probe.
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A posted frame on its way to the lane.
 pub(super) struct Posted {
     pub(super) address: Arc<str>,
@@ -76,6 +80,7 @@ pub(super) struct LaneTask {
     charged: Held,
     attempt: u64,
     attachment: Attachment,
+    probe_at: Option<Instant>,
 }
 
 enum Attachment {
@@ -153,6 +158,7 @@ impl LaneTask {
             charged: Held::default(),
             attempt: 0,
             attachment: Attachment::Detached { until: now, since: now },
+            probe_at: None,
         }
     }
 
@@ -198,6 +204,7 @@ impl LaneTask {
                 self.detach(Instant::now() + PAUSE);
             }
             Event::Stream(StreamEvent::Read) => {
+                self.probe_at = None;
                 if let Err(broken) = self.on_read() {
                     self.on_lost(&StreamLost::Broken(broken));
                 }
@@ -224,6 +231,9 @@ impl LaneTask {
                 Some(record)
             });
             self.common.metrics.frames.at(Direction::Sent).increment(frames);
+            if frames > 0 && lane.held().frames as u64 > frames {
+                self.probe_at.get_or_insert_with(|| Instant::now() + PROBE_INTERVAL);
+            }
         }
         while let Some((reply, outcome)) = self.lane.poll_outcome() {
             reply(outcome);
@@ -317,6 +327,9 @@ impl LaneTask {
     fn on_timeout(&mut self) {
         let now = Instant::now();
         self.lane.handle_timeout(now.into_std());
+        if self.probe_at.take_if(|at| *at <= now).is_some() {
+            self.lane.probe();
+        }
         if self.forget_at().is_some_and(|at| at <= now) {
             self.common.metrics.lanes_lost.increment(1);
             self.lane.lose_session();
@@ -355,7 +368,7 @@ impl LaneTask {
             Attachment::Detached { .. } | Attachment::Attaching { .. } => None,
             Attachment::Attached { .. } => None,
         };
-        [deadline, attach_at, self.forget_at()].into_iter().flatten().min()
+        [deadline, attach_at, self.forget_at(), self.probe_at].into_iter().flatten().min()
     }
 
     fn forget_at(&self) -> Option<Instant> {

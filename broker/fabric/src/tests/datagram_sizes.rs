@@ -56,3 +56,20 @@ async fn datagrams_on_ethernet_leave_room_for_an_envelope() {
     }
     assert!((1_400..=1_452).contains(&relay.take_largest()));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lane_that_sends_without_hearing_anything_adds_short_records() {
+    const FRAME_BYTES: u64 = 2_000;
+    const HEADER_BYTES: u64 = 13;
+    let town = Town::new();
+    let (one, relay, two) = start(&town).await;
+    // The receiver would acknowledge many more frames by itself.
+    for count in 1..=3 {
+        let frame = Bytes::from(vec![0; FRAME_BYTES as usize]);
+        one.try_post(&peer(2, relay.address), (1, 0), frame, TIMEOUT).unwrap();
+        until("the post has arrived", || two.service.held.lock().len() == count).await;
+    }
+    until("a probe has arrived", || two.received("lane_bytes") > 3 * (HEADER_BYTES + FRAME_BYTES))
+        .await;
+    assert_eq!(two.count("lanes_broken"), 0);
+}
