@@ -97,7 +97,13 @@ impl Api {
         let listen = settings.listen.ip();
         let hosts = Hosts { callers: callers.clone(), gateway: gateway.clone(), listen };
         let hubs = Hubs::new(settings, gateway.clone(), callers.clone());
-        let services = services(settings, Authenticator::new(callers, &gateway), intake, operator);
+        let checks = Checks { authenticator: Some(Authenticator::new(callers, &gateway)), intake };
+        let connections = Connections::new(gateway.clone(), settings);
+        let connections =
+            ConnectionServiceServer::new(connections).max_decoding_message_size(sizes.post);
+        let services =
+            services(settings, &checks, operator).merge(checks.router_of(connections.clone()));
+        let connections = checks.before(connections);
         let connect = Connect {
             services: services.clone().merge(health.clone()),
             sizes,
@@ -109,7 +115,8 @@ impl Api {
             .merge(health)
             .merge(hubs::health())
             .fallback(any(management::handle).with_state(management.clone()));
-        let dispatcher = Arc::new(Dispatcher { hosts, connect, hubs, management, router });
+        let dispatcher =
+            Arc::new(Dispatcher { hosts, connect, hubs, management, connections, router });
         let age_max = settings.grpc_connection_age_max_s.0.map(|seconds| seconds.0);
         Api { dispatcher, services, sizes, tls, age_max, gateway, reporter }
     }
@@ -147,20 +154,11 @@ impl Api {
     }
 }
 
-/// The services that require authentication.
-fn services(
-    settings: &ApiSettings,
-    authenticator: Authenticator,
-    intake: Intake,
-    operator: Arc<Operator>,
-) -> Router {
-    let Intake { gateway, sizes } = intake.clone();
-    let checks = Checks { authenticator: Some(authenticator), intake };
+/// The services that require authentication, except that for connections.
+fn services(settings: &ApiSettings, checks: &Checks, operator: Arc<Operator>) -> Router {
+    let Intake { gateway, sizes } = checks.intake.clone();
     let groups = GroupServiceServer::new(Groups::new(gateway.clone(), settings))
         .max_decoding_message_size(sizes.batch);
-    let connections = Connections::new(gateway.clone(), settings);
-    let connections =
-        ConnectionServiceServer::new(connections).max_decoding_message_size(sizes.post);
     let bans = BanServiceServer::new(Bans::new(gateway.clone(), settings))
         .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
     let cells = CellServiceServer::new(CellLinks::new(gateway.clone(), settings))
@@ -198,8 +196,7 @@ fn services(
             request
         }));
     checks
-        .router_of(connections)
-        .merge(checks.router_of(groups))
+        .router_of(groups)
         .merge(checks.router_of(administration))
         .merge(checks.router_of(bans))
         .merge(checks.router_of(deployments))

@@ -338,7 +338,7 @@ impl<T: Transport> Task<T> {
             self.on_active();
             self.guard.gateway.metrics().edge.messages_sent.increment(messages.len() as u64);
             others.iter().for_each(|message| self.send(message, None));
-            self.send(last, splice.as_ref());
+            self.send(last, splice.as_deref());
         }
         if ping.is_some() {
             self.ping(ping);

@@ -4,7 +4,7 @@
 //! HTTP client, and in the body of a gRPC request.
 
 use std::convert::Infallible;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
@@ -12,6 +12,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::Full;
+use hyper::Request;
 use hyper::body::{Body, Frame, SizeHint};
 use posthorn_types::lease::Step;
 
@@ -47,15 +48,15 @@ pub(super) async fn pass(gate: &dyn Gate) -> Result<(), CallError> {
 
 /// Sends an HTTP/1 request. The client hands a request to a connection only while its future is polled. So until then, each poll
 /// passes the gate.
-pub(super) async fn send<F: Future>(
+pub(super) fn send<F: Future + Unpin>(
     gate: Option<&dyn Gate>,
-    body: Full<Bytes>,
-    begin: impl FnOnce(Outgoing) -> F,
-) -> Result<F::Output, CallError> {
+    request: Request<Full<Bytes>>,
+    begin: impl FnOnce(Request<Outgoing>) -> F,
+) -> impl Future<Output = Result<F::Output, CallError>> {
     let is_taken = Arc::new(AtomicBool::new(false));
-    let mut response = pin!(begin(Outgoing { body, is_taken: is_taken.clone() }));
+    let mut response = begin(request.map(|body| Outgoing { body, is_taken: is_taken.clone() }));
     let mut renewing: Option<BoxFuture<'static, ()>> = None;
-    std::future::poll_fn(|cx| {
+    std::future::poll_fn(move |cx| {
         while let Some(gate) = gate.filter(|_| !is_taken.load(Ordering::Acquire)) {
             if let Some(renewed) = &mut renewing {
                 ready!(renewed.as_mut().poll(cx));
@@ -67,9 +68,8 @@ pub(super) async fn send<F: Future>(
                 Step::Withdraw => return Poll::Ready(Err(CallError::Withdrawn)),
             }
         }
-        response.as_mut().poll(cx).map(Ok)
+        Pin::new(&mut response).poll(cx).map(Ok)
     })
-    .await
 }
 
 impl Body for Outgoing {
@@ -96,8 +96,9 @@ impl Body for Outgoing {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::pin::pin;
+
     use futures_util::FutureExt as _;
-    use hyper::Request;
     use parking_lot::Mutex;
     use posthorn_config::egress::DeniedAddresses;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -176,16 +176,17 @@ impl HttpTarget<'_> {
     ) -> Result<HttpAnswer, CallError> {
         let HttpAddress { method, uri } = self.address;
         let uri = uri.fill(&mapped.path, query, &mapped.query).map_err(not_mapped)?;
-        let mut request = Request::builder().method(method).uri(uri);
+        let mut request = Request::new(Full::new(body));
+        *request.method_mut() = method.clone();
+        *request.uri_mut() = uri.try_into().map_err(not_mapped)?;
         let key = caller.idempotency_key.map(|key| ("idempotency-key", key));
         for (name, value) in with_defaults(headers.iter().copied().chain(key), &mapped.headers) {
             let name = HeaderName::from_bytes(name.as_bytes());
             let value = HeaderValue::from_bytes(value.as_bytes());
             if let (Ok(name), Ok(value)) = (name, value) {
-                request = request.header(name, value);
+                request.headers_mut().try_append(name, value).map_err(not_mapped)?;
             }
         }
-        let mut request = request.body(Full::new(body)).map_err(not_mapped)?;
         let span = caller.trace.begin_http(&mut request, false);
         let answered = self.client.call(request, caller).await;
         end_http(span, answered.as_ref().map(|answer| answer.status));

@@ -108,14 +108,13 @@ impl HttpClient {
         let uri = request.uri().clone();
         let connection = capture_connection(&mut request);
         let mut attempt = Attempt { attempts, connection, reach: None };
-        let (mut head, body) = request.into_parts();
-        if body.is_end_stream() && matches!(head.method, Method::POST | Method::PUT | Method::PATCH)
-        {
+        let has_content = matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
+        if has_content && request.body().is_end_stream() {
             // RFC 9110 section 8.6. Some servers answer 411 without it.
-            head.headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
+            request.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
         }
-        let begin = |body| self.client.request(Request::from_parts(head, body));
-        let response = gate::send(gate, body, begin).await?.map_err(|error| {
+        let begin = |request| self.client.request(request);
+        let response = gate::send(gate, request, begin).await?.map_err(|error| {
             let text = format!("{}: {}", origin(&uri), root_cause(&error));
             if !error.is_connect() {
                 return CallError::Interrupted(text);

@@ -26,12 +26,16 @@ pub(crate) struct Checks {
 }
 
 #[derive(Clone)]
-struct Checked<S> {
+pub(crate) struct Checked<S> {
     checks: Arc<Checks>,
     service: S,
 }
 
 impl Checks {
+    pub(crate) fn before<S>(&self, service: S) -> Checked<S> {
+        Checked { checks: Arc::new(self.clone()), service }
+    }
+
     /// The routes of a gRPC service.
     pub(crate) fn router_of<S>(&self, service: S) -> Router
     where
@@ -39,8 +43,7 @@ impl Checks {
         S::Response: IntoResponse,
         S::Future: Send + 'static,
     {
-        let checked = Checked { checks: Arc::new(self.clone()), service };
-        Router::new().route_service(&format!("/{}/{{*method}}", S::NAME), checked)
+        Router::new().route_service(&format!("/{}/{{*method}}", S::NAME), self.before(service))
     }
 }
 

@@ -12,10 +12,13 @@ use axum::http::{Method, header};
 use axum::response::Response;
 use futures_util::future::{BoxFuture, ok};
 use futures_util::{FutureExt as _, TryFutureExt as _};
+use posthorn_proto::v1::connection_service_server::ConnectionServiceServer;
 use tonic::codegen::Service as _;
 
+use crate::checks::checked::Checked;
 use crate::checks::hosts::Hosts;
 use crate::services::connect::Connect;
+use crate::services::connections::{Connections, POST_TO_CONNECTION};
 use crate::services::hubs::{self, Hubs};
 use crate::services::management::{self, Management, is_for_connections};
 
@@ -26,6 +29,8 @@ pub(crate) struct Dispatcher {
     pub(crate) connect: Connect,
     pub(crate) hubs: Arc<Hubs>,
     pub(crate) management: Arc<Management>,
+    /// The router has it too, but would add several allocations to each post.
+    pub(crate) connections: Checked<ConnectionServiceServer<Connections>>,
     /// The gRPC services, the health checks, and the errors for unknown paths.
     pub(crate) router: Router,
 }
@@ -35,6 +40,7 @@ enum Handler {
     Hubs,
     Management,
     Connect,
+    Post,
     Router,
 }
 
@@ -47,6 +53,8 @@ impl Handler {
             Handler::Management
         } else if Connect::takes(path, request.headers()) {
             Handler::Connect
+        } else if path.strip_prefix('/') == Some(POST_TO_CONNECTION) {
+            Handler::Post
         } else {
             Handler::Router
         }
@@ -68,7 +76,9 @@ impl Dispatcher {
         let refusal = match handler {
             // JSON calls reject every `Origin`, in their own format.
             Handler::Connect => self.hosts.refusal_of_host(&head),
-            Handler::Hubs | Handler::Management | Handler::Router => self.hosts.refusal(&head),
+            Handler::Hubs | Handler::Management | Handler::Post | Handler::Router => {
+                self.hosts.refusal(&head)
+            }
         };
         if let Some(refusal) = refusal {
             return ok(refusal).boxed();
@@ -86,6 +96,7 @@ impl Dispatcher {
                 let this = self.clone();
                 async move { Ok(this.connect.answer(head, body).await) }.boxed()
             }
+            Handler::Post => self.connections.clone().call(Request::from_parts(head, body)),
             Handler::Router => self.router.clone().call(Request::from_parts(head, body)).boxed(),
         }
     }
@@ -112,6 +123,8 @@ mod tests {
         for (path, content_type, expected) in [
             ("/posthorn.v1.GroupService/Publish", GRPC, Handler::Router),
             ("/posthorn.v1.GroupService/Publish", JSON, Handler::Connect),
+            ("/posthorn.v1.ConnectionService/PostToConnection", GRPC, Handler::Post),
+            ("/posthorn.v1.ConnectionService/PostToConnection", JSON, Handler::Connect),
             ("/grpc.health.v1.Health/Check", GRPC, Handler::Router),
             ("/api/hubs/chat/:send", JSON, Handler::Hubs),
             ("/api/health", JSON, Handler::Router),

@@ -45,7 +45,7 @@ use crate::checks::http_request::typed_post;
 use crate::services::grpc_service::grpc_service;
 use crate::services::listing;
 
-const POST_TO_CONNECTION: &str = "posthorn.v1.ConnectionService/PostToConnection";
+pub(crate) const POST_TO_CONNECTION: &str = "posthorn.v1.ConnectionService/PostToConnection";
 const POST_TO_CONNECTIONS: &str = "posthorn.v1.ConnectionService/PostToConnections";
 /// The payloads of one stream that may be unanswered. It is a quarter of a destination's window.
 const UNANSWERED_BYTES_MAX: usize = 4 * 1024 * 1024;

@@ -85,7 +85,7 @@ pub struct Work {
     pub handled: Option<Volume>,
     pub messages: SmallVec<[Message; 1]>,
     /// Must be applied to the last message, which is too large to copy.
-    pub splice: Option<Splice>,
+    pub splice: Option<Box<Splice>>,
     /// A Ping to send directly after the messages.
     pub ping: Option<Position>,
     /// Only the socket shows how fast the client reads. So the kernel should take little that it cannot send.
@@ -303,7 +303,7 @@ impl<R> Session<R> {
                 Some(splice) if message.payload.len() <= COPIED_BYTES_MAX => {
                     message = splice.apply(&message);
                 }
-                splice => work.splice = splice,
+                splice => work.splice = splice.map(Box::new),
             }
             if message.payload.len() > UNANNOUNCED_BYTES_MAX
                 && let Some(protocol) =

@@ -127,6 +127,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         }
         let mut done = 0;
         loop {
+            let left = received.len() - done;
             let UnbufferedStatus { discard, state, .. } =
                 self.tls.process_tls_records(&mut received[done..]);
             match state {
@@ -139,6 +140,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                         };
                         let (now, later) = record.payload.split_at(fitting);
                         read.put_slice(now);
+                        if self.decrypted.is_empty() && !later.is_empty() {
+                            self.decrypted.reserve(left.saturating_sub(fitting));
+                        }
                         self.decrypted.extend_from_slice(later);
                         done += record.discard;
                     }

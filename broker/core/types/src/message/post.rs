@@ -86,12 +86,14 @@ impl<'s> Source<'s> {
 }
 
 impl Post {
+    #[inline]
     pub fn new(message: Message) -> Post {
         Post::from(Body::Unchecked(message, None))
     }
 }
 
 impl From<Body> for Post {
+    #[inline]
     fn from(body: Body) -> Post {
         let time_to_live = match &body {
             Body::Typed(content) => content.time_to_live,

@@ -5,6 +5,7 @@ pub mod for_cells;
 #[doc(hidden)]
 pub mod fuzz;
 mod packed;
+mod post_frame;
 pub mod records;
 
 use std::borrow::Cow;
@@ -67,7 +68,7 @@ pub(crate) fn encode_request(
     span: &TraceSpan,
 ) -> Bytes {
     let command = match &request.command {
-        Command::Post(post) => WireCommand::Post(encode_post(post)),
+        Command::Post(post) => return encode_post(owner, request.connection, post, span),
         Command::Get | Command::List { .. } => WireCommand::Get(wire::GetCommand {}),
         Command::Change(change) | Command::Keyed(_, change) => match change {
             AddToGroups(groups, replay) => WireCommand::AddToGroups(encode_join(groups, replay)),
@@ -77,15 +78,12 @@ pub(crate) fn encode_request(
             Change::Permission(command) => WireCommand::Permission(encode_permission(command)),
         },
     };
-    let owner = owner.map(encode_run);
-    let connection_id = Bytes::copy_from_slice(request.connection.as_bytes());
-    let (command, trace) = (Some(command), trace::encode(span));
     let request = wire::OwnerRequest {
-        owner,
-        connection_id,
-        command,
+        owner: owner.map(encode_run),
+        connection_id: encode_id(Some(request.connection)),
+        command: Some(command),
         publication: None,
-        trace,
+        trace: trace::encode(span),
         change_key: request.command.change_key(),
     };
     request.encode_to_vec().into()
@@ -254,10 +252,7 @@ fn decode_for_owner(request: &mut wire::OwnerRequest) -> Result<(NodeRun, PeerRe
     let key = request.change_key;
     let change = |change| Command::Change(change).with_change_key(key);
     let command = match request.command.take().ok_or(Malformed)? {
-        WireCommand::Post(post) => {
-            let trace = trace.map(Box::new);
-            Command::Post(Post { trace, ..decode_post(post)? }.into())
-        }
+        WireCommand::Post(post) => Command::Post(decode_post(post, trace)?),
         WireCommand::Get(wire::GetCommand {}) => Command::Get,
         WireCommand::AddToGroups(groups) => change(decode_join(groups)),
         WireCommand::RemoveFromGroups(groups) => change(RemoveFromGroups(decode_groups(groups))),
@@ -374,30 +369,28 @@ pub(crate) fn decode_publish(publish: wire::PublishCommand) -> Result<Post, Malf
     })
 }
 
-fn encode_post(post: &Post) -> wire::PostCommand {
-    let Post { body, progress, idempotency_key, time_to_live, .. } = post;
-    let Message { kind, payload, .. } = body.plain();
-    let (data_type, metadata, event) = match body {
-        Body::Typed(content) => {
-            (Some(content.data_type), encode_metadata(&content.metadata), content.event.as_deref())
-        }
-        Body::Unchecked(_, data_type) => (*data_type, BTreeMap::new(), None),
-        Body::Encoded(_) => (None, BTreeMap::new(), None),
+fn encode_post(owner: Option<NodeRun>, id: ConnectionId, post: &Post, span: &TraceSpan) -> Bytes {
+    let mut details = wire::PostCommand {
+        progress: encode_progress(post.progress),
+        ttl_s: encode_ttl(post.time_to_live),
+        ..Default::default()
     };
-    wire::PostCommand {
-        payload: Some(match kind {
-            MessageKind::Text => Payload::Text(payload),
-            MessageKind::Binary => Payload::Binary(payload),
-        }),
-        data_type: encode_data_type(data_type).into(),
-        metadata,
-        event: event.map(str::to_owned),
-        progress: encode_progress(*progress),
-        idempotency_key: idempotency_key
-            .map(|key| Bytes::copy_from_slice(key.as_bytes()))
-            .unwrap_or_default(),
-        ttl_s: encode_ttl(*time_to_live),
-    }
+    let message = match &post.body {
+        Body::Typed(content) => {
+            details.set_data_type(encode_data_type(Some(content.data_type)));
+            details.metadata = encode_metadata(&content.metadata);
+            details.event = content.event.as_deref().map(str::to_owned);
+            &content.plain()
+        }
+        Body::Unchecked(message, data_type) => {
+            details.set_data_type(encode_data_type(*data_type));
+            message
+        }
+        Body::Encoded(message) => message,
+    };
+    let owner = owner.map(encode_run);
+    let head = wire::OwnerRequest { owner, trace: trace::encode(span), ..Default::default() };
+    post_frame::join(&head, id, message, post.idempotency_key, &details)
 }
 
 /// Whole seconds. 0 is no limit.
@@ -442,7 +435,10 @@ fn decode_data_type(data_type: wire::DataType) -> Option<DataType> {
     }
 }
 
-fn decode_post(post: wire::PostCommand) -> Result<Post, Malformed> {
+fn decode_post(
+    post: wire::PostCommand,
+    trace: Option<TraceContext>,
+) -> Result<Arc<Post>, Malformed> {
     let data_type = decode_data_type(post.data_type());
     let message = match post.payload.ok_or(Malformed)? {
         Payload::Text(payload) => Message::new(MessageKind::Text, payload),
@@ -459,7 +455,8 @@ fn decode_post(post: wire::PostCommand) -> Result<Post, Malformed> {
         let content = body.content().into_owned().with_event(post.event);
         body = Body::Typed(content.with_metadata(decode_metadata(post.metadata)));
     }
-    Ok(Post { progress, idempotency_key, time_to_live, ..Post::from(body) })
+    let trace = trace.map(Box::new);
+    Ok(Arc::new(Post { progress, idempotency_key, time_to_live, trace, ..Post::from(body) }))
 }
 
 fn encode_metadata(metadata: &Metadata) -> BTreeMap<String, String> {
