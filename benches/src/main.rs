@@ -126,7 +126,8 @@ enum Scenario {
     Peers,
     /// Groups with a history, beside Centrifugo and Redis, which must be installed.
     History,
-    /// The instructions of common calls, counted by valgrind. Fails if one takes 10 % more than in the last release.
+    /// The instructions, allocations and copied bytes of common calls. Fails if a count is 10 % above that of the last
+    /// release, or above its ceiling.
     Instructions,
     /// Broadcasts to many clients of one node, which is then killed or drained. Fails if a message, copy or connection is lost.
     LargeNode,

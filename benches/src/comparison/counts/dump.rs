@@ -38,7 +38,7 @@ impl Dump {
                     lines.next();
                 }
                 None if object.ends_with(copies::LIBRARY) => {
-                    overhead += number(line, 1).unwrap_or(0)
+                    overhead += number(line, 1).unwrap_or(0);
                 }
                 _ => (),
             }
