@@ -35,6 +35,7 @@ pub(crate) const PREFIX_BYTES: usize = 5;
 const PLAIN: u8 = 0;
 const COMPRESSED: u8 = 1;
 pub(crate) const ENCODING: &str = "grpc-encoding";
+const INCOMPLETE: &str = "the request ends within a message";
 /// The methods in whose streams each request has a sequence number, and gets its own answer.
 const NUMBERED: [&str; 2] =
     ["/posthorn.v1.ConnectionService/PostToConnections", "/posthorn.v1.GroupService/PublishMany"];
@@ -42,7 +43,7 @@ const REFLECTION: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionI
 const FORWARD: &str = "/posthorn.cluster.v1.CellService/Forward";
 /// Field 1 as a varint. Encoders write the fields of a message in the order of their numbers.
 const SEQUENCE_KEY: u8 = 0x08;
-/// The charge of a call covers a message of this size, and so does tonic's first buffer.
+/// The charge of a call covers a message of this size.
 const SMALL_BYTES: usize = 4 * 1024;
 
 /// The messages of one call.
@@ -116,7 +117,7 @@ impl Messages {
         }
         let prefix = match self.received.len() {
             PREFIX_BYTES.. => Bytes::new(),
-            _ => self.take(&[], PREFIX_BYTES).await?,
+            _ => self.take(&[], PREFIX_BYTES).await?.ok_or_else(|| malformed(INCOMPLETE))?,
         };
         // tonic would decode further requests, and then ignore them.
         if self.is_complete {
@@ -131,10 +132,15 @@ impl Messages {
             self.discard(PREFIX_BYTES + bytes - prefix.len()).await?;
             return Err(busy);
         }
-        let mut message = self.take(&prefix, PREFIX_BYTES + kept).await?;
+        let is_cut = kept < bytes;
+        let mut message = match self.take(&prefix, PREFIX_BYTES + kept).await? {
+            Some(message) => message,
+            // tonic's status for a length above the limit.
+            None if is_cut => return Err(axum::Error::new(Status::out_of_range(INCOMPLETE))),
+            None => return Err(malformed(INCOMPLETE)),
+        };
         // Also for a single request: a proxy that is still sending might lose the status.
         self.discard(bytes - kept).await?;
-        let is_cut = kept < bytes;
         if self.is_gzip && flag == COMPRESSED {
             take_turns().await;
             let mut plain = Vec::new();
@@ -190,21 +196,22 @@ impl Messages {
     }
 
     /// Continues `start` until it has this length. Bytes that arrive in one piece are not copied.
-    async fn take(&mut self, start: &[u8], length: usize) -> Result<Bytes, axum::Error> {
+    /// None if the request ends before.
+    async fn take(&mut self, start: &[u8], length: usize) -> Result<Option<Bytes>, axum::Error> {
         if start.is_empty() && length <= self.received.len() {
-            return Ok(self.received.split_to(length));
+            return Ok(Some(self.received.split_to(length)));
         }
         let mut whole = Vec::with_capacity(length);
         whole.extend_from_slice(start);
         while whole.len() < length {
             if !self.receive().await? {
-                return Err(malformed("the request ends within a message"));
+                return Ok(None);
             }
             let part = self.received.len().min(length - whole.len());
             whole.extend_from_slice(&self.received[..part]);
             self.received.advance(part);
         }
-        Ok(whole.into())
+        Ok(Some(whole.into()))
     }
 
     async fn discard(&mut self, mut bytes: usize) -> Result<(), axum::Error> {
