@@ -78,11 +78,11 @@ impl Operation {
     /// A batch on a stream is one call.
     pub fn calls_per_round(self) -> usize {
         match self {
-            Operation::Delivery | Operation::StreamPost | Operation::StreamPost32k => 10,
-            Operation::Connect | Operation::JwtPost => 40,
-            Operation::MockRequest => 1000,
-            _ if self.payload_bytes() > PAYLOAD_BYTES => 30,
-            _ => 100,
+            Operation::Delivery | Operation::StreamPost | Operation::StreamPost32k => 20,
+            Operation::Connect | Operation::JwtPost => 80,
+            Operation::MockRequest => 3000,
+            _ if self.payload_bytes() > PAYLOAD_BYTES => 80,
+            _ => 200,
         }
     }
 
