@@ -2,6 +2,15 @@
 //! admin listener. The edge serves `@connections`, too.
 //!
 //! Each folder uses only those after it: `listeners`, `console`, `services`, `calls`, `checks`.
+//!
+//! * `listeners` accepts the connections of callers, and dispatches their requests.
+//! * `console` serves the operators' web page, and passes its calls to the services.
+//! * `services` implements the gRPC services, their JSON form, `@connections`, and the REST API of
+//!   hubs.
+//! * `calls` has the parts of a call that gRPC and HTTP share: its target, its attempts and its
+//!   span.
+//! * `checks` authenticates callers, validates and limits their requests, and converts errors to
+//!   statuses.
 
 mod calls;
 mod checks;

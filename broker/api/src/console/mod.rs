@@ -3,6 +3,10 @@
 //! The page has no data of its own. It calls the methods of the API with the operator's credential, so it can do only what
 //! the operator may do. A page of another site can neither read the answers nor send calls: calls need a content type that
 //! browsers do not send to other sites without permission, and `hosts` rejects foreign host names.
+//!
+//! The pages for APIs are in `page`. `overview.js` joins the data, `apis.js` is the first page,
+//! `stages.js` is an API's page, and `changes.js` has the rollback. The form is `editor.js`, with
+//! its `steps.js`, and `review.js` for the dry run.
 
 mod json_calls;
 

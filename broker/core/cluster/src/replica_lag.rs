@@ -2,6 +2,12 @@
 //!
 //! The answer to each beat says how far the leader is. The *lag* is the time that the replica needs to get there. Only time in which
 //! the leader advances counts, so no node is behind while all disks hang.
+//!
+//! A replica that cannot catch up publishes to all runs. If that lasts, the node says in its beats
+//! that it is *behind*, and the leader's answers tell the others.
+//!
+//! A node passes a barrier and a sync before it takes a partition or the connection of a living
+//! node, because it could finish neither without its replica.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
 //! The zone of each node. Nodes learn it from the leader's answers to their beats, so it is not in the log.
+//!
+//! A standby is preferably in another zone than the node that it protects.
 
 use std::collections::BTreeMap;
 

@@ -29,6 +29,9 @@
 //!
 //! No lock is for the whole node. Locks are taken in this order: a topic's requests, a partition of histories, a topic's turn to
 //! publish, the copies, the members, a session, the log of broadcasts, the queue of records.
+//!
+//! Each request to another node is a `PeerRequest`, sent by `Host::send`. One to another cell is a
+//! `CellCall`, sent by `CellLinks::send`.
 
 mod absences;
 pub mod admission;

@@ -1,4 +1,8 @@
 //! Calls backends for the events of clients. All retries of such calls happen here.
+//!
+//! This module keeps the order of the calls, `core/delivery/local/owner_check` allows them, and
+//! `integration` makes them. There, `names`, `channels` and `addresses` spread the calls, and
+//! `socket_share` divides the sockets. `core/api-gateway/call` classifies their failures.
 
 mod connect;
 pub mod connect_answer;

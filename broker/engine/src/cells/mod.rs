@@ -1,11 +1,20 @@
 //! Keeps the links to other cells, and sends calls there. The first letter of a connection's ID names its cell.
 //!
+//! A *link* is a gRPC stream to another cell's API listener. That cell performs the call, and never
+//! forwards it again.
+//!
 //! Invariants:
 //!
 //! * Only the owning cell says that a connection is gone, or the operator, by marking that cell as retired.
 //! * Without the section `cell`, every connection counts as this cluster's.
 //!
 //! Links use the API listener. The fabric would need UDP between all pods, and one authority for all cells.
+//!
+//! Related code:
+//!
+//! * Decisions: `core/cluster/cell_link`. The other end of a link: `api/services/cells`.
+//! * Groups and users: `core/delivery/forwarding`, `core/delivery/cells`.
+//! * Histories: `core/delivery/partitions/origins`, `core/delivery/history/catch_up`.
 
 mod all;
 mod dial;

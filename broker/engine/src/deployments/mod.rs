@@ -1,4 +1,21 @@
 //! Performs the steps that the core decides for a deployment, or for the removal of a stage.
+//!
+//! A deployment is a document in the directory, and a stage points at one. The called node first
+//! lets every run compile the document on trial. It commits the document if the API's *revision* is
+//! still the expected one. Then it waits until every run serves it.
+//!
+//! * A run gets its lease only once it has compiled all deployments before its `Join`.
+//! * A node selects its files again before it confirms a revision that takes or frees one of their
+//!   IDs.
+//!
+//! Related code:
+//!
+//! * Storage and decisions: `core/cluster/deployments`.
+//! * Calls and commands: `api/services/deployments`, `cli/deployments`.
+//! * Documents: `config/deployed`, with their preview in `review`.
+//! * Grants: `config/grants` and `fence`.
+//! * Memory: `config/deployed/footprint`, `core/cluster/deployments/memory`, `trial`.
+//! * Metrics: `runtime/telemetry/series_owner` and `scrapers`.
 
 mod order;
 mod participant;

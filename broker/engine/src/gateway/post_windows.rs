@@ -1,5 +1,17 @@
 //! Limits the unanswered posts to each destination, so that further ones wait instead of finding a
 //! queue full. They wait in order of arrival, and a slow destination delays no other.
+//!
+//! # What slows a backend
+//!
+//! A post passes three limits. When a later one is reached, the earlier ones fill, and at last the
+//! caller cannot send.
+//!
+//! * HTTP/2's windows count the bytes that have arrived, until their call reads them. They are in
+//!   `core/types/limits/receive_window`, and `api/listeners/http2` runs them.
+//! * The memory for calls counts requests that were read, and unread answers. It is in
+//!   `core/types/limits/call_memory`, and `api/checks/call_charge` charges it.
+//! * The window of a destination, in this module, counts the posts to one node or cell until they
+//!   are answered.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

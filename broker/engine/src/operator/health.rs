@@ -1,4 +1,7 @@
 //! Decides whether a stage fails its clients. The alert `PosthornStageFails` has the same conditions.
+//!
+//! `runtime/telemetry/clients` counts, `traffic` keeps an hour, and this module decides.
+//! The link of the alert comes from `node/runbook`.
 
 use posthorn_proto::cluster::v1::{ClientCounts, StageCount};
 use posthorn_proto::v1::ClientHealth;

@@ -1,4 +1,14 @@
 //! Serves the clients of hubs: translates their requests into commands, and answers in their subprotocol.
+//!
+//! Related code:
+//!
+//! * Frames: `core/session/encodings/web_pubsub`. The REST API: `api/services/hubs`.
+//! * A client's own joins, `$mayJoin`: `engine/web_pubsub/joins`, `engine/backends/may_join`,
+//!   `core/delivery/commands/client_joins`, `core/session/requests/consents`.
+//! * Tokens that expire, and their refresh: `core/session/requests/login`,
+//!   `engine/web_pubsub/refresh`, `edge/guard`.
+//! * Whether a message has arrived: `engine/gateway/arrivals`, `core/delivery/receipts`,
+//!   `core/session/messages/awaited`.
 
 mod client;
 mod group_states;

@@ -7,6 +7,29 @@
 //! * A full link delays only publishes for other cells. Otherwise two busy cells would wait for each other.
 //!
 //! Checked by `busy_senders_fill_the_window_and_the_link_and_a_quiet_one_gets_its_turn`.
+//!
+//! # What slows a broadcast
+//!
+//! ```text
+//! sender ──> WINDOW of its API ──> ROUND of its topic ──> 64 members ──> 64 members ─> … ─> answer
+//!              ^                     ^                      │             ^                     │
+//!              │                     │ pauses while         │ records     │ waits while         │
+//!              │                     │ it is long           v             │ it is long          │
+//!              │                   BACKLOG of returns       BACKLOG of records                  │
+//!              └─────────────────── later, if the node is behind or short of memory ────────────┘
+//! ```
+//!
+//! * The *window* slows the sender, also if a link to another cell is full. Only the window rejects
+//!   a publish, which has then reached nobody. `engine/delivery/publishers` runs it.
+//! * A *round* (`local/rounds`) keeps the order, and shares the threads. It visits the members in
+//!   *slices*, and all other work gets a turn between two slices.
+//! * A *backlog* (`local/backlog`) counts unfinished work: records for standbys, or *returns*,
+//!   which are clients that reconnect. Large work waits for it, so that small work finds short
+//!   queues.
+//!
+//! Scans of all connections (`local/slices`) wait for the same backlogs, and get a quarter of the
+//! room for records. New copies (`local/jobs`) take turns with broadcasts, and rounds also pause
+//! while many of them wait. A drain waits for the returns at other nodes.
 
 mod fair_queue;
 mod link_share;

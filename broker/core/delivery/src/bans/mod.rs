@@ -3,6 +3,10 @@
 //! No other node has to ask for that. A connection is checked when the replica has a new ban for
 //! it, at the end of its handshake, and when it moves here. It can be found before the last two
 //! checks. So either these see a ban, or the ban finds the connection.
+//!
+//! A ban is in the directory, with its Close frame. The call that adds it only waits until each
+//! node has closed the matching connections, and counts them. While a close waits for a client's
+//! last messages, `engine/gateway/clients` drops the client's requests, and no swap begins.
 
 pub(crate) mod confirmation;
 

@@ -1,11 +1,16 @@
 //! Sends the requests of stages with `cells: all` to every other cell.
 //!
+//! A request leaves once the window has admitted it (`admission`), and uses its API's own link.
+//!
 //! A message with a history is stored in this cell first, and then forwarded with its *stamp*. That is only the fast path: whatever
 //! it fails to deliver, `history/catch_up` copies from the history.
 //!
 //! * Cells exchange no memberships, because each connect would then reach every cell again.
 //! * Each cell numbers its own history. One home for each would keep positions valid everywhere, but its failure would block
 //!   handshakes in all cells.
+//!
+//! The other cell's primary appends a stamped message only if it is the next one. A cell without
+//! the history's rule waits briefly for that rule, and then leaves the message to the catch-up.
 
 mod release_0_6;
 mod stored;

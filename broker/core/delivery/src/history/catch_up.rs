@@ -6,6 +6,11 @@
 //!
 //! The two primaries make all decisions, in `partitions/origins`. So a copy may fail at any step, or run twice.
 //! A *round* ends when the target has all that the source had at the round's beginning.
+//!
+//! A primary begins a catch-up for entries that stay unconfirmed. An end, a deletion, a removal or
+//! a close begins one in the other direction. A catch-up also copies the entries of third cells
+//! that lie between the missing ones. Entries that are gone become a *gap entry*, which readers get
+//! as `reset`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;

@@ -4,6 +4,15 @@
 //! changes. The component `partitions` answers it.
 //!
 //! The messages of this node for one topic travel in batches, one at a time. So they keep their order when they are repeated.
+//!
+//! Related code:
+//!
+//! * Reading in a session: `core/session/histories`.
+//! * Which topics have a history: `rules`. After a rule was removed: `partitions/interruptions`.
+//! * The last messages before a removal or a close: `core/session/histories/owed` and `closing`,
+//!   `core/delivery/commands/ending`, `core/delivery/history/newest`.
+//! * Latest values: `core/delivery/partitions/values`, `writers` and `calls`,
+//!   `core/session/histories/sweep`.
 
 mod catch_up;
 pub(crate) mod entry;

@@ -6,6 +6,8 @@
 //!
 //! Without a lease, each publish waits for a synchronization. That is so in a large cluster, where the requests for leases would
 //! grow with the square of the nodes, and each join would wait for the slowest of them.
+//!
+//! A lease lasts 400 ms. A cluster with more than 16 nodes has no such leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;

@@ -1,5 +1,8 @@
 //! Queues a published message for this node's members of its topic, including copies.
 //!
+//! A fan-out to at most 64 members happens at once. A larger one waits for the next round of its
+//! topic (`rounds`).
+//!
 //! * The members may come in several slices, on several threads.
 //! * Copies get the message of a large topic from the log. So a slice only counts those that are at rest.
 //! * A publish with a known idempotency key is not queued again. Connections that were elsewhere at the first attempt

@@ -11,6 +11,9 @@
 //! * Nothing leaves a primary before its standby has it, not even the result of a read. So a position holds after a takeover, and a
 //!   former primary can mislead nobody. A primary whose standby has failed continues alone, and then no other node takes over its data.
 //! * Each message has a key, so a call can be repeated at the next primary.
+//!
+//! There are 256 partitions. The directory names the primary and the standby of each
+//! (`core/cluster/assignments`). Messages never enter Raft's log.
 
 mod budgets;
 mod calls;

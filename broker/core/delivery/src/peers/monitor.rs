@@ -2,6 +2,8 @@
 //!
 //! A run is *silent* if requests have had no answer for a moment, and its control plane does not answer either. So a node that is
 //! only busy is not. Nothing is unsafe if this is wrong: it only starts changes that the directory decides.
+//!
+//! These changes move the histories and the copied connections of the silent node.
 
 use std::collections::BTreeMap;
 use std::mem;

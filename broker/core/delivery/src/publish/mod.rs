@@ -1,5 +1,7 @@
 //! Sends a command to all nodes with connections of a topic.
 //!
+//! A *topic* is a group, a user or a stage. `admission` explains what slows a broadcast.
+//!
 //! * A request goes at once to the nodes that this replica knows to have connections of the topic, once to each.
 //! * It also goes to the nodes that the replica learns of until it is synchronized with the cluster. So it reaches every
 //!   connection that joined before the request, even if this replica is behind. A publish under a lease needs no

@@ -1,7 +1,19 @@
 //! Gives connections of this node a standby, and hands them over.
 //!
+//! A *standby* is another node that has a copy of the connection, and gets the same publishes. It
+//! takes over when the owner is evicted or drained. It also takes over when the owner leaves a
+//! reconnecting client without an answer: for 300 ms if the owner is silent, and otherwise for 3 s.
+//!
+//! The owner holds back each effect until the standby has its record
+//! (`core/session/copies/protection`). It calls backends and publishes for the client only with the
+//! standby's permit (`core/session/copies/permit`).
+//!
 //! A standby is named in the directory only when it could continue at once: it has a copy, has joined the connection's topics,
 //! and everything that was published before has arrived at this node. A standby that it replaces stays until then.
+//!
+//! An owner tells its standby which publishes came before a member's join
+//! (`local/recent_publishes`, `publish/missed_owners`), and which did not match the member's former
+//! tags or groups.
 
 mod audit;
 mod candidates;

@@ -1,5 +1,8 @@
 //! Moves a connection to the node that relays its client, while the client keeps its socket.
 //!
+//! This move is a *swap*. A client that reconnects to another node is relayed first (`edge/relay`).
+//! It does not wait for the copy, because that takes as long as a round of a broadcast.
+//!
 //! 1. That node becomes the standby, unless it is already. If that would cost the second zone, the client stays relayed.
 //! 2. The owner makes an empty copy at its own node. After a flush, that copy gets every message that the owner has not numbered.
 //! 3. In a quiet moment, the owner fills that copy, and asks the standby to take over.

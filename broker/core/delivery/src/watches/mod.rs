@@ -10,6 +10,9 @@
 //! * In a large cluster, a watch asks only the runs that have its topic. It finds a further one at the next review.
 //! * When a run is evicted, its members have left, except those that a standby continues.
 //! * A feed ends with either of its two runs, or when the watching node says so or no longer knows the watch.
+//!
+//! A *feed* is one run's list of its members, followed by their changes. Two runs may both list a
+//! connection that moves. Then the directory decides.
 
 mod subscription;
 

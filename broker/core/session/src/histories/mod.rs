@@ -3,6 +3,9 @@
 //! ```text
 //! publishes, pages ──> reading ──> waitlists ──> window ──> outbox <── replies, posts, other publishes
 //! ```
+//!
+//! Each history has a *waitlist*. Its messages pass from there through a *window* that follows the
+//! client's speed. A history of values is read in *sweeps* through its keys.
 
 mod early;
 pub mod follows;
