@@ -1,5 +1,5 @@
 # Three nodes behind one address, for development: `docker compose -f deploy/compose/compose.yaml up`.
-# Everyone on this machine may call the API. docs/deploying.md shows how to run Posthorn in production.
+# Everyone on this machine may call the API. docs/install.md shows how to run Posthorn in production.
 name: posthorn
 
 x-node: &node

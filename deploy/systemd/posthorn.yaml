@@ -1,4 +1,4 @@
-# The configuration of a node, for /etc/posthorn/posthorn.yaml. docs/deploying.md explains it.
+# The configuration of a node, for /etc/posthorn/posthorn.yaml. docs/install.md explains it.
 #
 # All machines can use the same file, if their names end in their number: posthorn-0, posthorn-1, posthorn-2.
 node: { id: hostname, data_dir: /var/lib/posthorn/data }

@@ -18,7 +18,7 @@ pub struct HistorySettings {
     /// Memory for all histories of which this node has a copy. Near the limit, the largest
     /// histories lose their oldest messages. An API can have
     /// [its own share](history.md#share-the-memory-between-apis). The default
-    /// [grows with the node](operating.md#large-nodes).
+    /// [grows with the node](sizing.md#large-nodes).
     pub bytes_max: u64,
 }
 

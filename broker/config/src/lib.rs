@@ -206,7 +206,7 @@ struct RawConfig {
     /// Files with further APIs and domain names, relative to this one. Each has `apis`,
     /// `domain_names` or both. A folder stands for its files that end in `.yaml` or `.yml`, except
     /// those that begin with a dot. A node
-    /// [accepts or rejects each file separately](deploying.md#share-a-cluster-between-teams).
+    /// [accepts or rejects each file separately](api-files.md#share-a-cluster-between-teams).
     #[serde(default)]
     api_files: Vec<PathBuf>,
     /// Grants for APIs that teams [deploy to the running cluster](deployments.md). Without a grant,

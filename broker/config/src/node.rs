@@ -194,10 +194,10 @@ pub struct EdgeSettings {
     /// would exceed it is rejected, and its caller is asked to retry, unless less than 4 KiB are queued for its client.
     /// A client with a reliable subprotocol is closed instead of missing a published message. A message for several
     /// clients counts once. An extra 25 % is reserved for these broadcasts and for messages to reliable clients.
-    /// Only clients with less than 256 KiB queued can use this reserve. The default [grows with the node](operating.md#large-nodes).
+    /// Only clients with less than 256 KiB queued can use this reserve. The default [grows with the node](sizing.md#large-nodes).
     pub outboxes_bytes_max: Limit<u64>,
     /// The reconnect timeout. If a client with a reliable subprotocol reconnects within this time, it resumes its
-    /// connection and misses no messages. The timeout [is suspended](guarantees.md#returning-clients) while the cluster
+    /// connection and misses no messages. The timeout [is suspended](hubs.md#returning-clients) while the cluster
     /// cannot accept the client.
     pub recovery_timeout_s: Seconds,
     /// Maximum number of messages that a reliable client has not acknowledged. With more, it is closed with 1008.
@@ -283,7 +283,7 @@ pub struct ApiSettings {
     pub grpc_connection_age_max_s: Limit<Seconds>,
     /// Memory for the [idempotency keys](guarantees.md#idempotency-keys) at this node. Near the limit, the APIs and
     /// connections with the most keys lose their oldest keys before two minutes have passed. The default
-    /// [grows with the node](operating.md#large-nodes).
+    /// [grows with the node](sizing.md#large-nodes).
     pub idempotency_keys_bytes_max: u64,
     /// [Behaviours of release 0.5](upgrading.md#programs-of-earlier-releases) to keep, for calls that belong to no stage.
     pub legacy: Vec<LegacyCall>,
@@ -308,7 +308,7 @@ pub struct AdminSettings {
     /// Allow other machines to read the metrics without a credential. Otherwise, callers need the bearer
     /// token of a principal with the permission `*/*/metrics` or `*/*/admin`, unless `listen` is a loopback address.
     pub allow_anonymous: bool,
-    /// Serve the [console](operating.md#console), a web page for operators, at `/console`. It shows and does what its user's bearer
+    /// Serve the [console](console.md), a web page for operators, at `/console`. It shows and does what its user's bearer
     /// token permits, or everything if the API allows anonymous callers.
     pub console: bool,
 }

@@ -35,7 +35,7 @@ pub struct TracingSettings {
     pub attributes: BTreeMap<String, String>,
 }
 
-/// Traces of requests, for an OpenTelemetry collector: see [Tracing](operating.md#tracing). Missing settings are read from
+/// Traces of requests, for an OpenTelemetry collector: see [Tracing](logs.md#tracing). Missing settings are read from
 /// OpenTelemetry's environment variables.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]

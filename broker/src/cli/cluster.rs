@@ -90,7 +90,7 @@ fn client_of(access: &Access) -> AdminServiceClient<Channel> {
 
 // ---- JSON ----
 
-/// docs/reference/operating.md documents the keys, and programs rely on them.
+/// docs/operating.md documents the keys, and programs rely on them.
 fn json_of(cluster: &Cluster) -> Value {
     let Cluster { cluster_id, name, asked_node_id, leader_node_id, term, .. } = cluster;
     json!({

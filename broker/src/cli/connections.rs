@@ -189,7 +189,7 @@ fn table_of(connections: &[Connection], is_first: bool) -> String {
     text
 }
 
-/// docs/reference/operating.md documents the keys, and programs rely on them.
+/// docs/operating.md documents the keys, and programs rely on them.
 fn json_of(connection: &Connection) -> Value {
     let user_agent = Some(&connection.user_agent).filter(|agent| !agent.is_empty());
     json!({

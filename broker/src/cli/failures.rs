@@ -93,7 +93,7 @@ fn unmatched_flag(filter: &ListFailuresRequest, apis: &[ApiSummary]) -> Option<S
     (!is_known).then(|| format!("--route {route:?}"))
 }
 
-/// docs/reference/operating.md documents the keys, and programs rely on them.
+/// docs/operating.md documents the keys, and programs rely on them.
 fn json_line(failure: &Failure) -> String {
     let request_json = |request: &FailedRequest| {
         json!({

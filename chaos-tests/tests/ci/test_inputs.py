@@ -21,7 +21,7 @@ READERS = {
     "clients/js/README.md": "libraries",
     "clients/python/pyproject.toml": "scripts libraries",
     "deploy/try-kubernetes": "scripts",
-    "docs/developing.md": "quick",
+    "DEVELOPING.md": "quick",
     "CHANGELOG.md": "",
 }
 

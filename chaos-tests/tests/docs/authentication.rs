@@ -18,7 +18,7 @@ use crate::pages::{Page, replaced};
 use crate::transcripts::{Stage, first_api_stage};
 
 const PAGE: &str = "docs/authentication.md";
-const REFERENCE: &str = "docs/reference/authentication.md";
+const REFERENCE: &str = "docs/credentials.md";
 const API_FILE: &str = "chat-with-login.yaml";
 const SHOWN_ID: &str = "NiJSXDJNHaXapok83TAmDg";
 

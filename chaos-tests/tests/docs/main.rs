@@ -1,7 +1,7 @@
 //! The documentation is correct: links have targets, the binary accepts commands and
 //! configurations, and examples equal their files and work.
 //!
-//! `docs/developing.md` explains how blocks are marked.
+//! `DEVELOPING.md` explains how blocks are marked.
 
 mod authentication;
 mod commands;

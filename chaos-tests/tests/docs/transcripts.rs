@@ -55,7 +55,7 @@ unknown action"#;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deploying_a_node_works_as_documented() {
-    play("docs/deploying.md", 2).await;
+    play("docs/install.md", 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

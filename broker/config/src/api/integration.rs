@@ -171,7 +171,7 @@ pub(super) struct RawIntegration {
     /// Timeout of a call: at least 50, or `none`.
     #[schemars(extend("default" = TIMEOUT_DEFAULT.as_millis()))]
     timeout_in_millis: Option<Limit<Millis>>,
-    /// Maximum number of concurrent calls from one node. The default [grows with the node](operating.md#large-nodes).
+    /// Maximum number of concurrent calls from one node. The default [grows with the node](sizing.md#large-nodes).
     /// In a deployment, the node lowers a higher value, also of `queue_max`, to this default.
     #[schemars(extend("default" = CONCURRENCY_DEFAULT))]
     concurrency_max: Option<usize>,

@@ -25,7 +25,7 @@ use super::history::{Event, Record, SECOND, Seen, Time};
 
 type Checker = fn(&Facts<'_>, &mut Findings);
 
-/// The names are those in the table of docs/developing.md.
+/// The names are those in the table of DEVELOPING.md.
 pub const CHECKERS: &[(&str, Checker)] = &[
     ("recipients", messages::recipients),
     ("neighbours", messages::neighbours),

@@ -1,4 +1,4 @@
-//! Generates `docs/api.md` from the `.proto` files and the `@connections` API.
+//! Generates `docs/backend-api.md` from the `.proto` files and the `@connections` API.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,6 +15,8 @@ use super::inventory::error_reasons;
 use super::{MADE, cell, check_page};
 
 const PACKAGE: &str = "posthorn.v1";
+/// The services, beginning with those that most backends need.
+const ORDER: [&str; 6] = ["connection", "integration", "group", "ban", "deployment", "admin"];
 /// Field numbers in `descriptor.proto`, which source locations refer to.
 const MESSAGES: i32 = 4;
 const ENUMS: i32 = 5;
@@ -28,16 +30,19 @@ type Comments = BTreeMap<Vec<i32>, String>;
 fn the_api_page_is_current() {
     let page = page();
     for reason in error_reasons() {
-        assert!(page.contains(&format!("`{reason}`")), "{reason} is not in docs/api.md");
+        assert!(page.contains(&format!("`{reason}`")), "{reason} is not in docs/backend-api.md");
     }
-    check_page("api.md", &page);
+    check_page("backend-api.md", &page);
 }
 
 fn page() -> String {
     let set = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap();
-    let files: Vec<_> = set.file.iter().filter(|file| file.package() == PACKAGE).collect();
+    let mut files: Vec<_> = set.file.iter().filter(|file| file.package() == PACKAGE).collect();
+    files.sort_by_key(|file| {
+        ORDER.iter().position(|name| file.name().contains(name)).expect("the file is in `ORDER`")
+    });
     let mut page = format!(
-        "{MADE}# API\n\n\
+        "{MADE}# Backend API\n\n\
          Send calls to any node, at `api.listen`. The gRPC services are in the package `{PACKAGE}`: see \
          [`proto/`](../proto/posthorn/v1). Nodes also support reflection and `grpc.health.v1`. Methods without a stream are also [JSON calls](#json-calls). For HTTP \
          clients and AWS's SDKs, there is the [`@connections` API](#the-connections-api).\n"

@@ -232,7 +232,7 @@ fn each_checker_rejects_a_history_and_is_in_the_manual() {
         tell(&mut story);
         assert_eq!(story.violated(), [*checker]);
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/developing.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../DEVELOPING.md");
     let manual = std::fs::read_to_string(path).unwrap();
     for (checker, _) in CHECKERS {
         assert!(WRONG.iter().any(|(name, _)| name == checker), "{checker} has no case");
