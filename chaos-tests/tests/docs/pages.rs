@@ -116,7 +116,7 @@ pub fn replaced(text: &str, from: &str, to: &str) -> String {
 
 /// All pages.
 pub fn all() -> Vec<Page> {
-    let mut paths: Vec<PathBuf> = vec!["benches/README.md".into()];
+    let mut paths: Vec<PathBuf> = vec!["benches/README.md".into(), "clients/README.md".into()];
     let mut folders = vec![PathBuf::new()];
     while let Some(folder) = folders.pop() {
         let entries = std::fs::read_dir(root().join(&folder)).expect("a folder can be listed");
