@@ -278,7 +278,7 @@ pub struct ApiSettings {
     /// Maximum number of posts in flight in one stream. At the limit, the node stops reading the stream.
     pub stream_posts_in_flight_max: u32,
     /// At this age, or randomly up to 20 % earlier, a gRPC library is asked to
-    /// [replace its connection](backends.md#grpc), so that it finds new nodes. Calls and streams in progress continue
+    /// [replace its connection](backends.md#grpc-calls-to-nodes), so that it finds new nodes. Calls and streams in progress continue
     /// on the old one.
     pub grpc_connection_age_max_s: Limit<Seconds>,
     /// Memory for the [idempotency keys](guarantees.md#idempotency-keys) at this node. Near the limit, the APIs and

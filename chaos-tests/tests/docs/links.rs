@@ -24,7 +24,9 @@ fn links_have_existing_targets() {
         };
         let is_there = match (anchor, anchors.get(&path)) {
             (Some(anchor), Some(anchors)) => anchors.contains(anchor),
-            (Some(_), None) => false,
+            (Some(anchor), None) => {
+                root().join(&path).is_file() && Page::read(&path).anchors().contains(anchor)
+            }
             (None, _) => root().join(&path).exists(),
         };
         if !is_there {
