@@ -20,6 +20,7 @@ const SETTINGS: &[Feature] = &[
     Cells,
     AllCells,
     LastRelease,
+    OneInitialVoter,
     MainPath,
     Authorizers,
     GrpcEvents,

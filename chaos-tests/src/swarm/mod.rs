@@ -11,6 +11,7 @@ pub mod check;
 pub mod config;
 pub mod coverage;
 pub mod history;
+mod membership;
 pub mod plan;
 mod site;
 pub mod workload;
@@ -49,7 +50,7 @@ struct Run<'a> {
 
 /// Runs a plan with this many rounds of faults. A failure leaves its history and logs in `folder`.
 pub fn run(plan: &Plan, rounds: usize, folder: &Path) -> Report {
-    if plan.among(&NETWORK_FAULTS).is_empty() {
+    if !plan.features.iter().any(|feature| feature.needs_hosts()) {
         let runtime = tokio::runtime::Runtime::new().expect("the runtime can be created");
         return runtime.block_on(Box::pin(run_on(None, plan, rounds, folder)));
     }
@@ -103,6 +104,7 @@ impl Run<'_> {
     }
 
     async fn round(&mut self, round: usize, healthy: &CancellationToken) {
+        let memberships = self.site.memberships().await;
         self.workload.history().record(Event::Followers(self.site.followers().await));
         let mut begun = Vec::new();
         for fault in self.choose_faults(round) {
@@ -121,6 +123,8 @@ impl Run<'_> {
         self.workload.resume_backend();
         // A shutdown may wait for the end of the other fault.
         begun.sort_by_key(|(fault, _)| fault.kind == Feature::Restart);
+        let lost_disk =
+            begun.iter().map(|(fault, _)| *fault).find(|fault| fault.kind == Feature::LoseDisk);
         for (fault, name) in begun {
             if let Effect::Crash(node) | Effect::Restart(node) = fault.effect()
                 && self.plan.has(Feature::ShortPaths)
@@ -130,6 +134,9 @@ impl Run<'_> {
             self.site.end(fault).await;
             self.workload.history().record(Event::OldNodes(self.site.old_nodes.clone()));
             self.workload.end_fault(name);
+        }
+        if let Some(Fault { node, .. }) = lost_disk {
+            self.site.check_new_disk(&memberships, node).await;
         }
     }
 
@@ -148,9 +155,9 @@ impl Run<'_> {
         {
             return vec![Fault { kind, node: self.chance.pick(&plan.nodes_of(0)) }];
         }
-        // A node with an empty disk knows the least about the APIs.
-        let loses_disk = |fault: &Fault| fault.kind == LoseDisk;
-        if plan.has(Feature::ShortPaths) && round == 0 && candidates.iter().any(loses_disk) {
+        let may_be_first = |node| node == 0 || !plan.has(Feature::OneInitialVoter);
+        let loses_disk = |fault: &Fault| fault.kind == LoseDisk && may_be_first(fault.node);
+        if plan.begins_with_lost_disk() && round == 0 && candidates.iter().any(loses_disk) {
             candidates.retain(loses_disk);
         }
         let count = if plan.has(Overlaps) && self.chance.coin() { 2 } else { 1 };

@@ -38,7 +38,7 @@ const ALSO_ON_MAIN_PATH: &[Feature] = &[
     FailBackend,
 ];
 /// These have their own random numbers, so that they do not change a seed's other features.
-const DRAWN_SEPARATELY: [Feature; 2] = [Deployments, ShortPaths];
+const DRAWN_SEPARATELY: [Feature; 3] = [Deployments, ShortPaths, OneInitialVoter];
 
 pub const USERS: [&str; 4] = ["ann", "ben", "cat", "dan"];
 pub const USERS_WITH_HISTORY: [&str; 2] = ["ann", "ben"];
@@ -105,6 +105,8 @@ pub enum Feature {
     Deployments,
     /// Another API has a stage of the same name, and backends leave the API out of their paths.
     ShortPaths,
+    /// The cluster grows from its first node, which loses its disk in the first fault.
+    OneInitialVoter,
     /// Two faults at the same time.
     Overlaps,
 
@@ -195,14 +197,21 @@ impl Feature {
         self >= Kill
     }
 
+    /// Whether each node needs a network namespace. A sole initial voter on loopback looks for no cluster.
+    pub fn needs_hosts(self) -> bool {
+        self == OneInitialVoter || NETWORK_FAULTS.contains(&self)
+    }
+
     /// Whether one cluster can have both.
     pub fn fits(self, other: Feature) -> bool {
         let excludes = |one, other| match one {
             AllCells if [Values, Versions, Presence, Watches].contains(&other) => true,
-            AllCells | Cells | CutCellLink | ResetCellLink => NETWORK_FAULTS.contains(&other),
+            AllCells | Cells | CutCellLink | ResetCellLink => other.needs_hosts(),
             Deployments => other == DifferingRules,
             // A node of release 0.7.0 takes the other API's stage while it lacks its own.
             ShortPaths => other == LastRelease,
+            // It forms a second cluster with release 0.7.0, or if no node reaches it for five seconds.
+            OneInitialVoter => [LastRelease, Overlaps].contains(&other),
             GrpcEvents if other == LambdaEvents => true,
             _ if ONLY_ON_MAIN_PATH.contains(&one) => {
                 ![MAIN_PATH, ONLY_ON_MAIN_PATH, ALSO_ON_MAIN_PATH].concat().contains(&other)
@@ -233,7 +242,7 @@ impl Feature {
             Cells | Overlaps | Balance | ShortHistories | LateAttempts | Isolate => 30,
             LongCalls | GrpcEvents | NoDisconnectRoute | ShortLifetime => 30,
             RestartBackend => 60,
-            SmallQueues | LastRelease | LargeMessages => 20,
+            SmallQueues | LastRelease | LargeMessages | OneInitialVoter => 20,
             _ if self.is_fault() => 20,
             _ => 50,
         }
@@ -265,7 +274,7 @@ impl Plan {
         for feature in DRAWN_SEPARATELY {
             plan.select_separately(&mut separate, feature, choices);
         }
-        if plan.has(ShortPaths) && !choices.without.contains(&LoseDisk) {
+        if plan.begins_with_lost_disk() && !choices.without.contains(&LoseDisk) {
             plan.features.insert(LoseDisk);
         }
         if plan.client_kinds().is_empty() {
@@ -288,6 +297,11 @@ impl Plan {
 
     pub fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
+    }
+
+    /// These features matter only for a node with an empty disk.
+    pub fn begins_with_lost_disk(&self) -> bool {
+        self.has(ShortPaths) || self.has(OneInitialVoter)
     }
 
     /// Those of these features that the plan has.

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::config::{self, NAME, NEIGHBOUR};
 use super::history::Effect;
+use super::membership::Membership;
 use super::plan::Feature::{self, *};
 use super::plan::Plan;
 use crate::cells::{LINK_TOKEN, Link, backend_principal, principal};
@@ -72,7 +73,8 @@ impl Site {
         for cell in 0..plan.cell_count() {
             let edge = config::edge(plan, "{ip}:0");
             let settings = format!("edge: {edge}\n{}", backend_principal());
-            let mut builder = Cluster::of(plan.nodes_of(cell).len()).voters(3).apis("");
+            let voters = if plan.has(OneInitialVoter) { 1 } else { 3 };
+            let mut builder = Cluster::of(plan.nodes_of(cell).len()).voters(voters).apis("");
             builder = builder.settings(settings);
             if plan.has(Cells) {
                 builder = builder.settings(principal(LINK_TOKEN, "*/*/cell"));
@@ -133,6 +135,19 @@ impl Site {
 
     pub(super) async fn is_healthy(&self) -> bool {
         join_all(self.clusters.iter().map(is_healthy)).await.into_iter().all(|healthy| healthy)
+    }
+
+    /// One for each cell.
+    pub(super) async fn memberships(&self) -> Vec<Membership> {
+        join_all(self.clusters.iter().map(Membership::of)).await
+    }
+
+    pub(super) async fn check_new_disk(&self, before: &[Membership], node: usize) {
+        let (cell, index) = self.place(node);
+        // A node of release 0.7.0 is ready too early.
+        if !self.old_nodes.contains(&node) {
+            before[cell].check_new_disk(&self.clusters[cell], index).await;
+        }
     }
 
     pub(super) async fn followers(&self) -> BTreeSet<usize> {

@@ -51,7 +51,8 @@ fn short_paths_keep_their_meaning_while_a_node_joins_with_an_empty_disk() {
 fn run(seed: u64, fault: Feature, features: &[Feature]) {
     let choices = Choices {
         with: [&[fault, ReliableClients, Copies, Posts, Publishes], features].concat(),
-        without: [&NETWORK_FAULTS[..], &[LastRelease, Overlaps, ShortPaths]].concat(),
+        without: [&NETWORK_FAULTS[..], &[LastRelease, Overlaps, ShortPaths, OneInitialVoter]]
+            .concat(),
     };
     let mut plan = Plan::random(seed, &choices);
     plan.features.retain(|feature| !feature.is_fault() || *feature == fault);
