@@ -22,6 +22,7 @@ use posthorn_types::message::permissions::{Permission, Permissions};
 use posthorn_types::message::post;
 use posthorn_types::message::tags::Tags;
 use serde::Deserialize;
+use serde_json::json;
 
 const KEYS: &str = include_str!("../../core/auth/src/jwt/testdata/keys.json");
 const TOKENS: &str = include_str!("../../core/auth/src/jwt/testdata/tokens.txt");
@@ -144,9 +145,20 @@ pub(super) fn template_seeds() -> Vec<Vec<u8>> {
 pub(super) fn model(input: &[u8]) {
     let input = String::from_utf8_lossy(input);
     let (schema, message) = input.split_once('\0').unwrap_or((&input, "{}"));
+    assert_type_is_as_sent(message);
     let Ok(schema) = serde_json::from_str(schema) else { return };
     let Ok(model) = Model::compile(&schema) else { return };
     assert_eq!(model.validate(message), model.validate(message));
+}
+
+/// A model must judge the value that the backend gets. The first character tells its type.
+fn assert_type_is_as_sent(message: &str) {
+    for (name, first) in [("object", '{'), ("array", '['), ("string", '"')] {
+        let model = Model::compile(&json!({ "type": name })).expect("the schema is valid");
+        if model.validate(message).is_ok() {
+            assert!(message.trim_start().starts_with(first), "{message} passes as {name}");
+        }
+    }
 }
 
 pub(super) fn model_seeds() -> Vec<Vec<u8>> {
@@ -157,7 +169,11 @@ pub(super) fn model_seeds() -> Vec<Vec<u8>> {
         r##"{"definitions":{"a":{"anyOf":[{"enum":[1,"a"]},{"not":{"multipleOf":0.5}}]}},"additionalProperties":{"items":{"$ref":"#/definitions/a"},"uniqueItems":true}}"##,
         r#"{"allOf":[{"patternProperties":{"^n":{"minProperties":1}}},{"dependencies":{"id":["name"]}}]}"#,
     ];
-    schemas.iter().map(|schema| format!("{schema}\0{message}").into_bytes()).collect()
+    // serde_json gives this name a special meaning.
+    let wrapped = r#"{"$serde_json::private::RawValue":"[1]"}"#;
+    let inputs =
+        schemas.iter().flat_map(|schema| [message, wrapped].map(|one| format!("{schema}\0{one}")));
+    inputs.map(String::into_bytes).collect()
 }
 
 /// The input is a token, a set of keys, or the claims of a token that is then signed.
