@@ -89,6 +89,8 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
     let is_away = connection.is_some_and(|one| was_away(one, call.name, at));
     let has_ended_unseen = is_away && connection.is_some_and(|one| has_ended_during(one, call, at));
     let is_hub_client = connection.is_some_and(|one| one.login.kind.uses_hub());
+    let may_await_standby =
+        facts.plan.has(Feature::Copies) || connection.is_some_and(|one| was_relayed(one, at));
     let is_first = call.failures.first().is_some_and(|(first, _)| *first == at);
     match &*failure.status {
         // The checkers `finality` and `ends` judge this.
@@ -117,14 +119,18 @@ fn may_fail(facts: &Facts<'_>, call: &CallFacts<'_>, failure: &Failure, at: Time
             let mut nodes = call.failures.iter().map(|(_, attempt)| attempt.node);
             nodes.any(|node| may_be_unavailable(facts, call, node, call.name, at))
         }
-        "OUTCOME_UNKNOWN" | "504"
-            if (is_ending || has_ended_unseen) && facts.plan.has(Feature::Copies) =>
-        {
-            true
-        }
+        "OUTCOME_UNKNOWN" | "504" if (is_ending || has_ended_unseen) && may_await_standby => true,
         _ if call.client.is_some() && is_hub_client && (is_ending || precedes_close) => true,
         _ => may_be_unavailable(facts, call, failure.node, began, at),
     }
+}
+
+/// Whether the client has resumed at another node. The connection follows it there, and for that
+/// the node first becomes its standby.
+fn was_relayed(connection: &Connection<'_>, until: Time) -> bool {
+    connection.seen.iter().any(|(at, seen)| {
+        *at < until && matches!(seen, Seen::Resumed(node) if *node != connection.login.node)
+    })
 }
 
 /// Whether a repetition of the call, or the backend, has learned of the connection's end. Not every

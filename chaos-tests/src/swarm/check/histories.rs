@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Findings;
-use super::facts::{Connection, Facts};
+use super::facts::{CallFacts, Connection, Facts};
 use super::reach::Reach;
+use crate::swarm::config::SHORT_HISTORY;
 use crate::swarm::history::{Effect, NEVER, Notice, Operation, Seen, Target, Time};
 use crate::swarm::plan::Feature;
 
@@ -111,7 +112,8 @@ pub(super) fn cells(facts: &Facts<'_>, findings: &mut Findings) {
         );
     }
     for call in facts.calls.values().filter(|call| call.reply.absent_cells > 0) {
-        if !findings.excuses(facts.causes.may_lack_cell(call.name, call.ended)) {
+        let may_lack_cell = facts.causes.may_lack_cell(call.name, call.ended);
+        if !findings.excuses(may_lack_cell || may_be_pushed_out(facts, call)) {
             findings.add("a cell that works was skipped", &[call.name]);
         }
     }
@@ -132,6 +134,23 @@ pub(super) fn cells(facts: &Facts<'_>, findings: &mut Findings) {
             }
         }
     }
+}
+
+/// Whether enough concurrent messages have followed this one to remove it from a short history
+/// before another cell could confirm it.
+fn may_be_pushed_out(facts: &Facts<'_>, call: &CallFacts<'_>) -> bool {
+    let is_send = |one: &CallFacts<'_>| matches!(one.operation, Operation::Send { .. });
+    let earlier = facts.calls.range(..call.ended).map(|(_, other)| other);
+    let rivals = earlier.filter(|other| {
+        other.name != call.name
+            && is_send(other)
+            && other.target == call.target
+            && other.ended > call.name
+    });
+    facts.plan.has(Feature::ShortHistories)
+        && facts.plan.has_history(&call.target)
+        && is_send(call)
+        && rivals.count() >= SHORT_HISTORY
 }
 
 pub(super) fn may_lose_history(facts: &Facts<'_>, cell: usize, from: Time, until: Time) -> bool {

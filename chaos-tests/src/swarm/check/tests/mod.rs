@@ -3,9 +3,10 @@
 mod main_path;
 
 use super::{CHECKERS, check, explain};
+use crate::swarm::config::SHORT_HISTORY;
 use crate::swarm::history::*;
-use crate::swarm::plan::Feature::{Copies, Histories};
-use crate::swarm::plan::Plan;
+use crate::swarm::plan::Feature::{Copies, Histories, ShortHistories};
+use crate::swarm::plan::{Feature, Plan};
 
 const SEND: Operation = Operation::Send { except: None };
 
@@ -19,7 +20,11 @@ struct Story {
 
 impl Story {
     fn new() -> Story {
-        let plan = Plan::fixed(3, &[Copies, Histories]);
+        Story::with_features(&[Copies, Histories])
+    }
+
+    fn with_features(features: &[Feature]) -> Story {
+        let plan = Plan::fixed(3, features);
         let mut story = Story { records: History::new(&plan).records(), client: 0, edition: 0 };
         story.connect("first");
         story
@@ -310,5 +315,32 @@ fn a_list_may_show_either_of_two_overlapping_changes_but_no_disconnected_member(
         assert_eq!(story.violated(), Vec::from_iter(is_disconnected.then_some("lists")));
         let text = explain(&story.records, &check(&story.records));
         assert_eq!(text.contains("$disconnect"), is_disconnected);
+    }
+}
+
+#[test]
+fn a_publish_may_skip_a_working_cell_only_if_its_history_has_moved_past_it() {
+    for later in [SHORT_HISTORY - 1, SHORT_HISTORY] {
+        let mut story = Story::with_features(&[Histories, ShortHistories]);
+        story.see(Seen::Left);
+        let publish = story.add(Event::Call(Call::new(0, SEND, Target::Group("kept-0".into()))));
+        for _ in 0..later {
+            story.call(SEND, "kept-0");
+        }
+        story.add(Event::Done(publish, Reply { absent_cells: 1, ..Reply::default() }));
+        assert_eq!(story.violated(), Vec::from_iter((later < SHORT_HISTORY).then_some("cells")));
+    }
+}
+
+#[test]
+fn with_one_copy_only_a_relayed_client_leaves_a_post_in_doubt_at_its_end() {
+    for node in [0, 1] {
+        let mut story = Story::with_features(&[]);
+        story.see(Seen::Dropped);
+        story.see(Seen::Resumed(node));
+        let post = story.add(Event::Call(Call::new(0, SEND, Target::Connection(story.client))));
+        story.call(Operation::Close, "ann");
+        story.add(Event::Failed(post, Failure::new("OUTCOME_UNKNOWN", "")));
+        assert_eq!(story.violated(), Vec::from_iter((node == 0).then_some("errors")));
     }
 }
