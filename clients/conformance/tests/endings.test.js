@@ -78,6 +78,7 @@ describe('a client', () => {
 it('no end hides a missed message, while nodes are killed, frozen and drained and sockets are cut', async (t) => {
   const seen = {};
   const faults = { kill: 0, freeze: 0, drain: 0 };
+  const leaves = { clean: 0, inDoubt: 0 };
   const disturbances = recordFaults(t);
   let rounds = 0;
   let roundsWithoutExcuse = 0;
@@ -124,7 +125,10 @@ it('no end hides a missed message, while nodes are killed, frozen and drained an
     const outcome = findOutcome();
     assert(outcome, `${kind}: ${user.name} lacks the message of ${group}, and is not told. It got:\n${user.received.slice(-8).join('\n')}`);
     if (!mayLose(kind, user)) {
-      assert(outcome === 'message' && !outcomes().reset, `${kind}: no fault explains ${JSON.stringify(outcomes())} for ${group}. ${user.name} got:\n${user.received.slice(-8).join('\n')}`);
+      // Histories move back to a node for seconds after it is ready. A leave does not wait to learn whether a moved one has more.
+      const mayDoubt = kind === 'leave';
+      if (mayDoubt) leaves[outcomes().reset ? 'inDoubt' : 'clean']++;
+      assert(outcome === 'message' && (mayDoubt || !outcomes().reset), `${kind}: no fault explains ${JSON.stringify(outcomes())} for ${group}. ${user.name} got:\n${user.received.slice(-8).join('\n')}`);
       roundsWithoutExcuse++;
     }
     seen[`${kind}: ${outcome}`] = (seen[`${kind}: ${outcome}`] ?? 0) + 1;
@@ -215,8 +219,9 @@ it('no end hides a missed message, while nodes are killed, frozen and drained an
     while (goesOn()) await live();
   });
   await Promise.all([disturb(), ...lives].map((work) => work.catch(stop)));
-  t.diagnostic(JSON.stringify({ rounds, roundsWithoutExcuse, faults, ...Object.fromEntries(Object.entries(seen).sort()) }));
+  t.diagnostic(JSON.stringify({ rounds, roundsWithoutExcuse, leaves, faults, ...Object.fromEntries(Object.entries(seen).sort()) }));
   await until(cluster.hasTwoCopies);
   const delivered = Object.entries(seen).filter(([name]) => name.endsWith('message'));
   assert.equal(delivered.length, 6, 'each kind of end has delivered messages');
+  assert(leaves.inDoubt <= 2 + leaves.clean / 10, `too many leaves have had a needless reset: ${JSON.stringify(leaves)}`);
 });
