@@ -334,6 +334,7 @@ async fn start_control_plane(
         StartError::DataDir(_)
         | StartError::Store(_)
         | StartError::Snapshot(_)
+        | StartError::Loading { .. }
         | StartError::Opening(_) => NodeError::Store(error.to_string().into()),
     })?;
     Ok((control_plane, fabric, started))

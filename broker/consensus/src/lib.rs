@@ -20,7 +20,7 @@ mod service;
 mod status;
 mod wire;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -40,6 +40,7 @@ pub use membership::removal::RemovalError;
 use membership::seeds::Seeds;
 use membership::versions::{PeerVersions, Versions};
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{Fatal, RaftError};
 use openraft::{Config as RaftConfig, SnapshotPolicy};
 use posthorn_cluster::directory::{Applied, BanChange, Command};
 use posthorn_cluster::run_lifecycle::Timing;
@@ -137,6 +138,8 @@ pub enum StartError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
+    #[error("the log in {} cannot be loaded with its snapshots: {error}", dir.display())]
+    Loading { dir: PathBuf, error: String },
     #[error("raft: {0}")]
     Raft(String),
     #[error("opening the data directory was interrupted: {0}")]
@@ -173,7 +176,7 @@ impl Consensus {
         let (replica, snapshots) = (machine.replica(), machine.snapshots().counted(&metrics));
         let raft_id = store.identity().raft_id;
         fabric.set_disk(DiskId(raft_id));
-        let raft = start_raft(settings, &fabric, store.clone(), machine).await?;
+        let raft = start_raft(settings, &data_dir, &fabric, store.clone(), machine).await?;
         let leadership = Leadership::new(raft.clone(), replica.clone(), fabric.clone(), settings);
         let members = MembershipControl::new(&leadership, own, settings, metrics.clone());
         let seeds = Seeds::new(node, settings, raft.clone(), fabric.clone());
@@ -517,6 +520,7 @@ fn quorum_silence_max(settings: &ClusterSettings) -> Duration {
 /// metrics.
 async fn start_raft(
     settings: &ClusterSettings,
+    data_dir: &Path,
     fabric: &Fabric,
     store: LogStore,
     machine: Machine,
@@ -527,7 +531,12 @@ async fn start_raft(
     let addresses = Addresses::default();
     let network = Network::new(fabric.clone(), addresses.clone());
     let raft = Raft::new(raft_id, Arc::new(config), network, store, machine).await;
-    let raft = raft.map_err(|error| failed(&error))?;
+    let raft = raft.map_err(|error| match error {
+        RaftError::Fatal(Fatal::StorageError(error)) => {
+            StartError::Loading { dir: settings.folder_in(data_dir), error: error.to_string() }
+        }
+        RaftError::Fatal(_) | RaftError::APIError(_) => failed(&error),
+    })?;
     // This is the only place that sets it.
     let _ = addresses.set(raft.metrics());
     Ok(raft)

@@ -15,8 +15,8 @@ use tonic::transport::Channel;
 const SNAPSHOT_ENTRIES: u64 = 40;
 
 #[tokio::test]
-async fn each_snapshot_truncates_the_log() {
-    let cluster = Cluster::of(1).launch(vec![frequent_snapshots()].into()).start().await;
+async fn each_snapshot_truncates_the_log_so_that_a_node_cannot_start_without_it() {
+    let mut cluster = Cluster::of(1).launch(vec![frequent_snapshots()].into()).start().await;
     let mut clients = Vec::new();
     for _ in 0..3 * SNAPSHOT_ENTRIES {
         clients.push(cluster.client(0).await);
@@ -26,6 +26,15 @@ async fn each_snapshot_truncates_the_log() {
     })
     .await;
     compacted(&cluster, 0).await;
+
+    drop(clients);
+    cluster.stop(0).await;
+    let data = cluster.folder().join("data-0");
+    fs::remove_dir_all(data.join("snapshots")).unwrap();
+    let (code, error) = cluster.start_in_vain(0).await;
+    assert_eq!(code, Some(6), "{error}");
+    let expected = format!("the log in {} cannot be loaded with its snapshots", data.display());
+    assert!(error.contains(&expected), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
