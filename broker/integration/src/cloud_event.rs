@@ -243,7 +243,7 @@ fn replied(answer: HttpAnswer) -> Result<Answer, CallError> {
     }
     let content_type = headers.iter().find(|(name, _)| name == "content-type");
     let content_type = content_type.map_or("", |(_, value)| value.split(';').next().unwrap_or(""));
-    let data_type = match content_type.trim() {
+    let data_type = match content_type.trim().to_ascii_lowercase().as_str() {
         "text/plain" => DataType::Text,
         "application/json" => DataType::Json,
         "application/x-protobuf" => DataType::Protobuf,
@@ -268,4 +268,29 @@ fn replied(answer: HttpAnswer) -> Result<Answer, CallError> {
 pub fn state_in(headers: &[(String, String)]) -> Option<&str> {
     let state = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(STATE_HEADER));
     state.map(|(_, state)| &**state)
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::HeaderMap;
+    use hyper::header::{CONTENT_TYPE, HeaderValue};
+
+    use super::*;
+
+    #[test]
+    fn the_case_of_a_media_type_does_not_matter() {
+        let answer = |stated| {
+            let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(stated))]);
+            HttpAnswer { status: 200, headers, body: "1".into() }
+        };
+        for (stated, expected) in [
+            ("Text/Plain; charset=UTF-8", DataType::Text),
+            ("APPLICATION/JSON", DataType::Json),
+            ("application/X-Protobuf", DataType::Protobuf),
+        ] {
+            assert_eq!(replied(answer(stated)).unwrap().data_type, Some(expected), "{stated}");
+        }
+        let (.., body) = answer("Application/Octet-Stream").into_parts();
+        assert_eq!(body.kind, MessageKind::Binary);
+    }
 }

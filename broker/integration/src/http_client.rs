@@ -165,10 +165,11 @@ impl HttpAnswer {
     /// The body is a binary message if the content type is `application/octet-stream` or the body is not
     /// UTF-8. Otherwise, it is a text message.
     pub(super) fn into_parts(self) -> Parts {
+        const BINARY: &str = "application/octet-stream";
         let HttpAnswer { status, headers, body } = self;
         let content_type = headers.get("content-type").and_then(|value| value.to_str().ok());
-        let is_binary =
-            content_type.is_some_and(|kind| kind.starts_with("application/octet-stream"));
+        let start = content_type.and_then(|kind| kind.get(..BINARY.len()));
+        let is_binary = start.is_some_and(|start| start.eq_ignore_ascii_case(BINARY));
         let kind = match is_binary || str::from_utf8(&body).is_err() {
             true => MessageKind::Binary,
             false => MessageKind::Text,

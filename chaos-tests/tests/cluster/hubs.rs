@@ -81,6 +81,7 @@ async fn invalid_calls_get_the_status_that_sdks_expect() {
     };
     for (method, path, kind, body, status) in [
         ("POST", ":send", "text/plain", "x", 202),
+        ("POST", ":send", "Text/Plain; charset=UTF-8", "x", 202),
         ("POST", "connections/unknown/:send", "text/plain", "x", 202),
         ("DELETE", "connections/unknown", "text/plain", "", 204),
         ("HEAD", "groups/unknown", "text/plain", "", 404),

@@ -542,20 +542,20 @@ fn group_change_of(
     headers: &HeaderMap,
     body: &[u8],
 ) -> Result<GroupChange<Arc<str>>, Refusal> {
-    match type_of(headers) {
+    match type_of(headers).as_deref() {
         Some("application/json") => inputs::group_change_of(stage.legacy, body),
         Some(_) | None => Err(Refusal::MediaType),
     }
 }
 
-fn type_of(headers: &HeaderMap) -> Option<&str> {
+fn type_of(headers: &HeaderMap) -> Option<String> {
     let kind = headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
-    Some(kind.split(';').next().unwrap_or_default().trim())
+    Some(kind.split(';').next().unwrap_or_default().trim().to_ascii_lowercase())
 }
 
 fn content_of(stage: &Stage, headers: &HeaderMap, body: Bytes) -> Result<Content, Refusal> {
     const METADATA: &str = "x-webpubsub-metadata-";
-    let data_type = match type_of(headers) {
+    let data_type = match type_of(headers).as_deref() {
         Some("text/plain") => DataType::Text,
         Some("application/json") => DataType::Json,
         Some("application/octet-stream") | None => DataType::Binary,
