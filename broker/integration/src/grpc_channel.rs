@@ -90,7 +90,8 @@ async fn open(
     mut connector: HttpsConnector<Connector>,
     uri: Uri,
 ) -> Result<SendRequest<Body>, Error> {
-    let stream = connector.call(uri).await?;
+    // hyper's tasks for each call share an enum with that of the connection, so they have its size.
+    let stream = Box::new(connector.call(uri).await?);
     let mut builder = Builder::new(OnCurrent);
     builder.initial_max_send_streams(1);
     builder.timer(TokioTimer::new()).keep_alive_interval(KEEPALIVE_INTERVAL);
