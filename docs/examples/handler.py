@@ -33,4 +33,8 @@ server = grpc.server(ThreadPoolExecutor(max_workers=16))
 add_IntegrationServiceServicer_to_server(Handler(), server)
 print("listening on port", server.add_insecure_port(sys.argv[1]), flush=True)
 server.start()
-server.wait_for_termination()
+try:
+    server.wait_for_termination()
+except KeyboardInterrupt:
+    # Otherwise the process hangs if a call arrives while Python exits.
+    server.stop(grace=5).wait()

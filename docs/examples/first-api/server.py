@@ -25,4 +25,8 @@ add_IntegrationServiceServicer_to_server(Backend(), server)
 server.add_insecure_port("127.0.0.1:9000")
 server.start()
 print("listening")
-server.wait_for_termination()
+try:
+    server.wait_for_termination()
+except KeyboardInterrupt:
+    # Otherwise the process hangs if a call arrives while Python exits.
+    server.stop(grace=5).wait()
