@@ -250,9 +250,15 @@ impl World {
         if let Some(audience) = call.audience() {
             let newest = client.newest.entry(audience.clone()).or_default();
             // Only the publishing run knows which nodes a publish has succeeded without. That
-            // matters only to a member that has joined since.
+            // matters only to a member that has joined since. Its node asks only once it has used copies.
+            let holder = self.truth.entry(id).and_then(|entry| self.truth.holder(entry));
+            let process =
+                holder.and_then(|run| self.machines[run.node.0 as usize].process.as_ref());
+            let asks = process.zip(call.succeeded_at).is_none_or(|(own, succeeded_at)| {
+                own.state.lock().first_copy_at.is_some_and(|at| at <= self.start + succeeded_at)
+            });
             let is_known = call.clients.contains(&id)
-                || call.run.is_some_and(|run| {
+                || call.run.filter(|_| asks).is_some_and(|run| {
                     let process = self.machines[run.node.0 as usize].process.as_ref();
                     self.truth.is_current(run) && process.is_some_and(|own| own.life == call.life)
                 });

@@ -34,6 +34,8 @@ pub(crate) struct State {
     pub(crate) replica: Directory,
     pub(crate) batcher: UpdateBatcher,
     pub(crate) accepts_copies: bool,
+    /// When the process has first sent or held the copy of a connection.
+    pub(crate) first_copy_at: Option<Instant>,
     /// Whether its settings have the histories of orders.
     pub(crate) has_orders: bool,
     /// The settings of a cell, once the process has loaded them.
@@ -80,6 +82,7 @@ impl State {
             replica: Directory::default(),
             batcher: UpdateBatcher::default(),
             accepts_copies: true,
+            first_copy_at: None,
             has_orders: true,
             news: None,
             behind: Vec::new(),
@@ -93,6 +96,10 @@ impl State {
             unprotected: 0,
             copies_lost: 0,
         }
+    }
+
+    fn on_copy(&mut self) {
+        self.first_copy_at.get_or_insert(self.now);
     }
 
     pub(crate) fn after(&mut self, delay: Duration, job: impl FnOnce() + Send + 'static) {
@@ -209,6 +216,9 @@ impl Host for SimulatedHost {
             // Probes use the control plane.
             let lane =
                 if matches!(body, PeerRequest::Probe) { Self::LANES } else { lane % Self::LANES };
+            if matches!(&body, PeerRequest::Records(_, records) if !records.is_empty()) {
+                state.on_copy();
+            }
             let deadline = state.now + timeout;
             state.requests.push(Request { to, lane, deadline, body, then });
         });
@@ -248,6 +258,7 @@ impl Host for SimulatedHost {
     fn on_event(&self, event: Event) {
         match event {
             Event::Protected(is) => self.state(|state| state.protected += if is { 1 } else { -1 }),
+            Event::Copies(1..) => self.state(State::on_copy),
             Event::Unprotected(count) => self.state(|state| state.unprotected = count),
             Event::CopiesLost { connections, .. } => {
                 self.state(|state| state.copies_lost += connections);
