@@ -52,7 +52,7 @@ use world::World;
 /// The number of scenarios by default.
 const SEEDS: u64 = 40;
 /// This many scenarios must contain each kind of event. `.ci/run simulation` runs them.
-const EVENTFUL_SEEDS: usize = 300;
+const EVENTFUL_SEEDS: usize = 500;
 
 /// The first scenario that fails ends those of all threads and tests.
 static HAS_FAILED: AtomicBool = AtomicBool::new(false);
