@@ -116,6 +116,7 @@ pub(super) fn template(input: &[u8]) {
         query: &Fields::of_query("q=a%20b"),
         context: r#"{"connectionId":"abc=","identity":{"sourceIp":"::1"}}"#,
         stage_variables: &BTreeMap::from([("tier".to_owned(), "gold".to_owned())]),
+        overrides: None,
     };
     let budget = Budget::new(1 << 20, 1 << 18);
     let limits = Limits { output_bytes_max: 4096, iterations_max: 100, budget };

@@ -23,7 +23,7 @@ use crate::mapping::parameters::{MapError, Mapped, RequestParameters, ResponsePa
 use crate::mapping::responses::{Answer, ResponseTable};
 use crate::mapping::templates::{Passthrough, Selected, TemplateTable};
 use crate::route::expression::RequestBody;
-use crate::template::{RenderError, Rendered, Template};
+use crate::template::{Dialect, Overrides, RenderError, Rendered, Template};
 
 #[derive(Debug, PartialEq)]
 pub struct CustomMapping {
@@ -104,7 +104,9 @@ impl CustomMapping {
             let variables = source.stage_variables;
             let headers = response.parameters.map(&answer, &context, variables, budget)?;
             let body = match response.templates.find_within(&answer, budget)? {
-                Some(template) => Message::text(template.render_within(&source, budget)?.text),
+                Some(template) => Message::text(
+                    template.render_within(&source, Dialect::ApiGateway, budget)?.text,
+                ),
                 None => body.clone(),
             };
             Ok(Some(Reply { headers, body: convert(response.content_handling, body)? }))
@@ -135,8 +137,8 @@ impl RequestMapping {
         let is_templated = matches!(selected, Selected::Template(_));
         let body = match selected {
             Selected::Template(template) => {
-                let Rendered { text, headers, query, path } =
-                    template.render_within(&source, budget)?;
+                let Rendered { text, overrides: Overrides { headers, query, path } } =
+                    template.render_within(&source, Dialect::ApiGateway, budget)?;
                 mapped.replace(Mapped { headers, query, path })?;
                 Message::text(text)
             }

@@ -48,13 +48,13 @@ impl<'a> Facts<'a> {
 
     pub fn source(&self) -> Source<'_> {
         let Facts { body, headers, query, context, stage_variables, .. } = self;
-        Source { body, headers, query, context, stage_variables }
+        Source { body, headers, query, context, stage_variables, overrides: None }
     }
 
     /// The same data for mapping a response: with its body, and with its status in the context.
     pub fn source_of_answer<'b>(&'b self, body: &'b str, context: &'b str) -> Source<'b> {
         let Facts { headers, query, stage_variables, .. } = self;
-        Source { body, headers, query, context, stage_variables }
+        Source { body, headers, query, context, stage_variables, overrides: None }
     }
 
     /// The request and the reply share one budget, because a mock's reply follows without a pause.

@@ -509,6 +509,7 @@ mod tests {
             query: &query,
             context: CONTEXT,
             stage_variables: &stage_variables(),
+            overrides: None,
         })
     }
 

@@ -79,10 +79,8 @@ impl<'t> Evaluator<'t> {
         let (mut text, at) = (String::new(), Position { line: 1, column: 1 });
         self.block(&mut text, nodes, at)?;
         debug_assert!(self.depth == 0 && self.loops.is_empty(), "the nesting is miscounted");
-        let mut overrides = |kind| self.variables.overrides(&mut self.heap, kind);
-        let mut overrides = |kind| overrides(kind).map_err(|why| RenderError { at, why });
-        let (headers, query) = (overrides("header")?, overrides("querystring")?);
-        Ok(Rendered { text, headers, query, path: overrides("path")? })
+        let overrides = self.variables.overrides(&mut self.heap);
+        Ok(Rendered { text, overrides: overrides.map_err(|why| RenderError { at, why })? })
     }
 
     fn block(&mut self, out: &mut String, nodes: &'t [Node], at: Position) -> At<Flow> {

@@ -245,7 +245,7 @@ impl Heap {
     }
 
     pub fn is_true(&self, value: &Value) -> bool {
-        if self.dialect == Dialect::ApiGateway {
+        if self.dialect != Dialect::Velocity {
             return !matches!(value, Value::Boolean(false));
         }
         match value {
@@ -274,7 +274,7 @@ impl Heap {
         };
         match (left, right) {
             (Value::Null, Value::Text(text)) | (Value::Text(text), Value::Null) => {
-                Ok(self.dialect == Dialect::ApiGateway && text.is_empty())
+                Ok(self.dialect != Dialect::Velocity && text.is_empty())
             }
             (Value::Null, _) | (_, Value::Null) => {
                 Ok(matches!((left, right), (Value::Null, Value::Null)))

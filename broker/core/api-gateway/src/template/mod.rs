@@ -30,6 +30,7 @@ mod numbers;
 mod ordered_map;
 mod parse;
 mod parse_expression;
+mod patterns;
 mod readings;
 mod strings;
 mod texts;
@@ -71,13 +72,21 @@ pub struct Source<'a> {
     /// `$context`, as a JSON object.
     pub context: &'a str,
     pub stage_variables: &'a BTreeMap<String, String>,
+    /// What `$context.requestOverride` contains at first. A response template gets the overrides of
+    /// the request template.
+    pub overrides: Option<&'a Overrides>,
 }
 
 /// The result of a template.
 #[derive(Debug, Default)]
 pub struct Rendered {
     pub text: String,
-    /// Parameters that the template set in `$context.requestOverride`: its `header`, `querystring` and `path`.
+    pub overrides: Overrides,
+}
+
+/// The parameters in `$context.requestOverride`: its `header`, `querystring` and `path`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Overrides {
     pub headers: Vec<(String, String)>,
     pub query: Vec<(String, String)>,
     pub path: Vec<(String, String)>,
@@ -90,6 +99,9 @@ pub enum Dialect {
     /// They print nothing, equal `""` and are true, like everything except `false`.
     #[default]
     ApiGateway,
+    /// As in releases up to 0.8.0: a missing value stays null, and so does the result of its
+    /// methods. Null prints nothing, equals `""` and is true.
+    Legacy,
     /// As documented for Velocity: an undefined reference prints its own source, unless it is
     /// silent (`$!`). Undefined, null, empty and zero values are false.
     Velocity,
@@ -210,14 +222,15 @@ impl Template {
         self.render_spending(source, dialect, &mut { limits })
     }
 
-    /// Renders like API Gateway, and takes its steps from the budget.
+    /// Renders with the default limits, and takes its steps from the budget.
     pub(crate) fn render_within(
         &self,
         source: &Source<'_>,
+        dialect: Dialect,
         budget: &mut Budget,
     ) -> Result<Rendered, RenderError> {
         let mut limits = Limits { budget: *budget, ..Limits::default() };
-        let rendered = self.render_spending(source, Dialect::ApiGateway, &mut limits);
+        let rendered = self.render_spending(source, dialect, &mut limits);
         *budget = limits.budget;
         rendered
     }

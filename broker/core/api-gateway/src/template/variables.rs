@@ -3,10 +3,8 @@
 use crate::event::fields::Fields;
 use crate::template::heap::{Heap, MapId, Outcome, Value};
 use crate::template::json::Input;
-use crate::template::{RenderFault, Source};
+use crate::template::{Overrides, RenderFault, Source};
 
-/// The parts of `$context.requestOverride`, which a template may set.
-const OVERRIDES: [&str; 3] = ["header", "querystring", "path"];
 /// API Gateway's value for a missing body.
 const EMPTY_BODY: &str = "{}";
 
@@ -55,17 +53,27 @@ impl<'a> Variables<'a> {
         })?;
         let Value::Map(id) = context else { return Err(RenderFault::Context) };
         let overrides = heap.new_map()?;
-        for kind in OVERRIDES {
-            let parameters = heap.new_map()?;
-            heap.insert(overrides, kind.into(), Value::Map(parameters))?;
+        let none = Overrides::default();
+        let Overrides { headers, query, path } = self.source.overrides.unwrap_or(&none);
+        for (kind, pairs) in [("header", headers), ("querystring", query), ("path", path)] {
+            let parameters = map_of(heap, pairs.iter().map(|(name, value)| (&**name, &**value)))?;
+            heap.insert(overrides, kind.into(), parameters)?;
         }
         heap.insert(id, "requestOverride".into(), Value::Map(overrides))?;
         self.overrides = Some(overrides);
         Ok(self.context.insert(context).clone())
     }
 
-    /// The overrides of this kind that the template has set.
-    pub fn overrides(&self, heap: &mut Heap, kind: &str) -> Outcome<Vec<(String, String)>> {
+    /// What the template has left in `$context.requestOverride`.
+    pub fn overrides(&self, heap: &mut Heap) -> Outcome<Overrides> {
+        Ok(Overrides {
+            headers: self.overrides_of_kind(heap, "header")?,
+            query: self.overrides_of_kind(heap, "querystring")?,
+            path: self.overrides_of_kind(heap, "path")?,
+        })
+    }
+
+    fn overrides_of_kind(&self, heap: &mut Heap, kind: &str) -> Outcome<Vec<(String, String)>> {
         let Some(overrides) = self.overrides else { return Ok(Vec::new()) };
         let Some(Value::Map(id)) = heap.member(overrides, kind)? else { return Ok(Vec::new()) };
         let mut pairs = Vec::new();

@@ -106,6 +106,7 @@ fn map_parameters(count: usize, value: impl Fn(usize) -> String, body: &str) -> 
         query: &Fields::default(),
         context: "{}",
         stage_variables: &BTreeMap::new(),
+        overrides: None,
     };
     measure(|| parameters.map(&source).is_ok())
 }

@@ -140,6 +140,7 @@ fn render(template: &Template, body: &str, limits: Limits) -> (Result<String, Re
         query: &Fields::default(),
         context: "{}",
         stage_variables: &BTreeMap::new(),
+        overrides: None,
     };
     measure(|| template.render(&source, Dialect::ApiGateway, limits).map(|rendered| rendered.text))
 }

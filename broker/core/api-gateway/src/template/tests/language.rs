@@ -244,6 +244,7 @@ fn render_errors_have_a_position() {
         query: &fields,
         context: "{}",
         stage_variables: &stage_variables,
+        overrides: None,
     };
     let error = template.render(&source, Dialect::default(), Limits::default()).unwrap_err();
     assert_eq!(error.to_string(), "line 2, column 4: not base64");

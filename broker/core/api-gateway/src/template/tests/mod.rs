@@ -47,6 +47,7 @@ fn try_render_body(
         query: &query,
         context,
         stage_variables: &stage_variables,
+        overrides: None,
     };
     let template = Template::parse(template).unwrap();
     let rendered = template.render(&source, dialect, limits);
