@@ -208,10 +208,8 @@ impl Feature {
             AllCells if [Values, Versions, Presence, Watches].contains(&other) => true,
             AllCells | Cells | CutCellLink | ResetCellLink => other.needs_hosts(),
             Deployments => other == DifferingRules,
-            // A node of release 0.7.0 takes the other API's stage while it lacks its own.
-            ShortPaths => other == LastRelease,
-            // It forms a second cluster with release 0.7.0, or if no node reaches it for five seconds.
-            OneInitialVoter => [LastRelease, Overlaps].contains(&other),
+            // It forms a second cluster if no node reaches it for five seconds.
+            OneInitialVoter => other == Overlaps,
             GrpcEvents if other == LambdaEvents => true,
             _ if ONLY_ON_MAIN_PATH.contains(&one) => {
                 ![MAIN_PATH, ONLY_ON_MAIN_PATH, ALSO_ON_MAIN_PATH].concat().contains(&other)

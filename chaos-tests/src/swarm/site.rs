@@ -144,10 +144,7 @@ impl Site {
 
     pub(super) async fn check_new_disk(&self, before: &[Membership], node: usize) {
         let (cell, index) = self.place(node);
-        // A node of release 0.7.0 is ready too early.
-        if !self.old_nodes.contains(&node) {
-            before[cell].check_new_disk(&self.clusters[cell], index).await;
-        }
+        before[cell].check_new_disk(&self.clusters[cell], index).await;
     }
 
     pub(super) async fn followers(&self) -> BTreeSet<usize> {

@@ -1,7 +1,6 @@
 //! The promises for the life of a connection, and for its events at the backend.
 
 use super::Findings;
-use super::errors::was_away;
 use super::facts::{CallFacts, Connection, Facts};
 use super::histories::{is_cut_short, may_lose_history};
 use super::reach::Reach;
@@ -53,18 +52,8 @@ pub(super) fn lifecycle(facts: &Facts<'_>, findings: &mut Findings) {
             }
         }
         for call in facts.requests_of(connection) {
-            // The drain of release 0.7.0 does not wait for a long call.
-            let is_known = || {
-                facts.is_at_old_node(connection)
-                    && facts.causes.has(
-                        Effect::Restart(connection.login.node),
-                        call.arrived,
-                        disconnected,
-                    )
-            };
             if (call.arrived..call.handled).contains(&disconnected)
-                && !findings
-                    .excuses(may_outlast_call(facts, connection, call, disconnected) || is_known())
+                && !findings.excuses(may_outlast_call(facts, connection, call, disconnected))
             {
                 findings.add(
                     "$disconnect has overtaken a handler",
@@ -247,8 +236,6 @@ fn may_fail(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool
         !plan.has(Feature::Copies)
             || connection.protected > failure.began
             || causes.may_lose_copies(connection.cell, alive, at)
-            // An owner of release 0.7.0 gives its standby up for a client that resumes elsewhere.
-            || facts.is_old(*node, failure.began) && was_away(connection, connection.opened, failure.began)
     })
 }
 

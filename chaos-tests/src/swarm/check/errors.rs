@@ -11,8 +11,6 @@ use crate::swarm::history::{
 use crate::swarm::plan::Feature;
 use crate::swarm::workload::{BLOCK_S, UNWELCOME};
 
-/// The default of `edge.messages_in_flight_max`.
-const IN_FLIGHT_MAX: usize = 16;
 /// A client that pauses reads again after this time.
 const PAUSE_MAX: Time = 2 * SECOND;
 /// Some attempts are given up sooner on purpose, to try another node.
@@ -172,7 +170,6 @@ fn may_find_window_full(facts: &Facts<'_>, call: &CallFacts<'_>, from: Time, unt
 }
 
 /// Whether the client has paused, or its Pong is behind more messages than the node reads ahead.
-/// Release 0.7.0 does not read ahead.
 fn may_delay_pong(facts: &Facts<'_>, post: &CallFacts<'_>, at: Time) -> bool {
     let Some(connection) = facts.connection_of(post) else { return false };
     let is_pause = |(began, seen): &(Time, &Seen)| {
@@ -182,10 +179,9 @@ fn may_delay_pong(facts: &Facts<'_>, post: &CallFacts<'_>, at: Time) -> bool {
     waiting.retain(|message| message.name < at && message.handled > post.name);
     connection.seen.iter().any(is_pause)
         || waiting.iter().any(|message| message.has(Feature::LargeBursts))
-        || waiting.len() >= IN_FLIGHT_MAX && facts.is_at_old_node(connection)
 }
 
-/// Whether a fault has touched an attempt at this node, or one of its connections was moving.
+/// Whether a fault has touched an attempt at this node.
 fn may_be_unavailable(
     facts: &Facts<'_>,
     call: &CallFacts<'_>,
@@ -193,21 +189,7 @@ fn may_be_unavailable(
     from: Time,
     until: Time,
 ) -> bool {
-    let is_involved = |one: &&Connection<'_>| {
-        call.client == Some(one.name)
-            || call.names(one)
-            || one.membership.is_possible(&call.target, from, until)
-    };
-    let mut involved = facts.connections.values().filter(is_involved);
     facts.causes.may_disturb(&Reach::of_call(facts, call, node, from, until), from, until)
-        || involved.any(|one| may_be_moving(facts, one, from, until))
-}
-
-/// With `edge.balance`, nodes of release 0.7.0 move a connection during its client's handshake.
-fn may_be_moving(facts: &Facts<'_>, connection: &Connection<'_>, from: Time, until: Time) -> bool {
-    facts.plan.has(Feature::Balance)
-        && facts.has_old_nodes(from)
-        && was_away(connection, from.saturating_sub(SECOND), until)
 }
 
 /// Whether a reliable client lacked a working socket at some moment of this time.
@@ -250,7 +232,6 @@ fn may_refuse(facts: &Facts<'_>, connection: &Connection<'_>, failure: &Failure,
         _ => {
             let reach = Reach::of_handshake(facts, connection, failure.node, began, at);
             facts.causes.may_disturb(&reach, began, at)
-                || may_be_moving(facts, connection, began, at)
         }
     }
 }

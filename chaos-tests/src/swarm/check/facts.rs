@@ -1,7 +1,7 @@
 //! The records of a history, sorted by connection and by call. [`NEVER`] stands for a time that
 //! has not come.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use super::causes::Causes;
@@ -18,8 +18,6 @@ pub struct Facts<'a> {
     pub(super) connections: BTreeMap<Time, Connection<'a>>,
     pub(super) calls: BTreeMap<Time, CallFacts<'a>>,
     pub(super) causes: Causes<'a>,
-    /// The nodes that run the last release from each time on.
-    pub(super) old_nodes: BTreeMap<Time, &'a BTreeSet<usize>>,
     pub(super) at_rest: Time,
     pub(super) finished: Time,
 }
@@ -71,7 +69,6 @@ impl<'a> Facts<'a> {
             connections: BTreeMap::new(),
             calls: BTreeMap::new(),
             causes: Causes::of(plan, records),
-            old_nodes: BTreeMap::new(),
             at_rest: NEVER,
             finished: NEVER,
         };
@@ -148,7 +145,6 @@ impl<'a> Facts<'a> {
                 call.ended = at;
                 call.reply = reply.clone();
             }
-            Event::OldNodes(nodes) => _ = self.old_nodes.insert(at, nodes),
             Event::AtRest => self.at_rest = at,
             Event::Finished => self.finished = at,
             _ => (),
@@ -181,21 +177,6 @@ impl<'a> Facts<'a> {
             Target::Connection(name) => self.connections.get(&name),
             _ => self.connections.get(&call.client?),
         }
-    }
-
-    /// Whether a connection was opened at a node of the last release.
-    pub(super) fn is_at_old_node(&self, connection: &Connection<'_>) -> bool {
-        self.is_old(connection.login.node, connection.opened)
-    }
-
-    /// Whether some node runs the last release at this time.
-    pub(super) fn has_old_nodes(&self, at: Time) -> bool {
-        self.old_nodes.range(..at).next_back().is_some_and(|(_, nodes)| !nodes.is_empty())
-    }
-
-    /// Whether a node runs the last release at this time.
-    pub(super) fn is_old(&self, node: usize, at: Time) -> bool {
-        self.old_nodes.range(..at).next_back().is_some_and(|(_, nodes)| nodes.contains(&node))
     }
 
     /// Whether a connection must have everything that it will ever get.

@@ -49,10 +49,6 @@ impl Reach {
         for &(at, seen) in connection.seen.iter().take_while(|(at, _)| *at <= until) {
             match seen {
                 Seen::Resumed(node) if at < located => sockets = vec![*node],
-                // Release 0.7.0 selects a new standby after a move during the handshake.
-                Seen::Resumed(_) if facts.plan.has(Feature::Balance) && facts.has_old_nodes(at) => {
-                    sockets.extend(&peers);
-                }
                 Seen::Resumed(node) => sockets.push(*node),
                 // A node that wakes up still relays this handshake, which replaces a newer socket.
                 Seen::Refused(failure) if failure.status == TIMEOUT => sockets.push(failure.node),

@@ -57,11 +57,9 @@ pub(super) fn replies(facts: &Facts<'_>, findings: &mut Findings) {
             let lacks_post = failures.any(|(_, failure)| failure.status == "CONNECTION_GONE");
             let has_cause = || {
                 call.name > received
-|| is_overdue(facts, connection, connection.ended)
+                    || is_overdue(facts, connection, connection.ended)
                     || may_outlast_call(facts, connection, call, connection.ended)
                     || facts.plan.has(Feature::SmallQueues)
-                    // Release 0.7.0 closes at once.
-                    || facts.is_at_old_node(connection)
             };
             if connection.is_closed_by_node()
                 && (lacks_reply || lacks_post)
@@ -166,12 +164,8 @@ fn may_vanish(
     }
     let is_last = call.ended > connection.ended;
     let is_unconfirmed = connection.seen.iter().any(|(_, seen)| matches!(seen, Seen::Unconfirmed));
-    // Release 0.7.0 drops the waiting messages when it closes, exits, or fails to write.
-    let is_known = facts.is_at_old_node(connection)
-        && (connection.is_closed_by_node() || connection.has_left());
     may_lose_queue(facts, connection, from, due)
-        || is_last
-            && (is_unconfirmed || is_known || facts.causes.has(Effect::BackendDown, from, due))
+        || is_last && (is_unconfirmed || facts.causes.has(Effect::BackendDown, from, due))
 }
 
 fn may_lose_queue(facts: &Facts<'_>, connection: &Connection<'_>, from: Time, until: Time) -> bool {

@@ -8,10 +8,9 @@ use crate::swarm::plan::{Choices, Feature, Plan};
 const ID: &str = "plain";
 
 impl Story {
-    pub(super) fn plain(old_nodes: &[usize]) -> Story {
+    pub(super) fn plain() -> Story {
         let plan = Plan::fixed(3, &[Feature::MainPath]);
         let mut story = Story { records: History::new(&plan).records(), client: 0, edition: 0 };
-        story.add(Event::OldNodes(old_nodes.iter().copied().collect()));
         story.connect_as(ClientKind::Plain, ID);
         story
     }
@@ -76,7 +75,7 @@ fn odd_seeds_take_the_main_path() {
 fn only_the_failure_of_its_node_or_backend_excuses_a_lost_message() {
     use Effect::{BackendDown, BackendFails, Crash, Harmless, Restart, Slowness};
     for effect in [Harmless, Slowness, BackendFails, BackendDown, Restart(0), Crash(0), Crash(1)] {
-        let mut story = Story::plain(&[]);
+        let mut story = Story::plain();
         story.ask();
         story.fault(effect);
         story.see(Seen::Left);
@@ -91,7 +90,7 @@ fn only_the_failure_of_its_node_or_backend_excuses_a_lost_message() {
 
 #[test]
 fn a_later_crash_does_not_excuse_a_lost_message() {
-    let mut story = Story::plain(&[]);
+    let mut story = Story::plain();
     story.ask();
     story.see(Seen::Left);
     story.fault(Effect::Crash(0));
@@ -100,22 +99,23 @@ fn a_later_crash_does_not_excuse_a_lost_message() {
 }
 
 #[test]
-fn the_last_release_excuses_only_its_own_connections() {
-    for old_node in [0, 1] {
-        let mut story = Story::plain(&[old_node]);
-        story.ask();
-        story.drain(Some(1012));
-        story.disconnect(200);
-        story.assert_excused("requests", old_node == 0);
-        let mut story = Story::plain(&[old_node]);
-        story.drain_too_early();
-        story.assert_excused("replies", old_node == 0);
-    }
+fn a_node_of_the_last_release_excuses_no_lost_message_or_reply() {
+    let mut story = Story::plain();
+    story.add(Event::OldNodes([0].into()));
+    story.ask();
+    story.drain(Some(1012));
+    story.disconnect(200);
+    assert_eq!(story.violated(), ["requests"]);
+
+    let mut story = Story::plain();
+    story.add(Event::OldNodes([0].into()));
+    story.drain_too_early();
+    assert_eq!(story.violated(), ["replies"]);
 }
 
 #[test]
 fn a_message_that_may_have_crossed_the_close_frame_needs_no_reply() {
-    let mut story = Story::plain(&[]);
+    let mut story = Story::plain();
     let message = story.ask();
     story.drain(Some(1012));
     story.handle(message);
@@ -125,7 +125,7 @@ fn a_message_that_may_have_crossed_the_close_frame_needs_no_reply() {
 #[test]
 fn a_drain_stops_waiting_for_replies_after_its_deadline() {
     for messages in [2, 20] {
-        let mut story = Story::plain(&[]);
+        let mut story = Story::plain();
         story.fault(Effect::Restart(0));
         for _ in 0..messages {
             let message = story.ask();
@@ -140,7 +140,7 @@ fn a_drain_stops_waiting_for_replies_after_its_deadline() {
 #[test]
 fn messages_arrive_once_and_in_order() {
     for order in [&[0, 1][..], &[1, 0], &[0, 1, 1], &[1]] {
-        let mut story = Story::plain(&[]);
+        let mut story = Story::plain();
         let messages = [story.ask(), story.ask()];
         order.iter().for_each(|place| story.handle(messages[*place]));
         assert_eq!(story.violated().contains(&"requests"), order != [0, 1], "{order:?}");
@@ -149,7 +149,7 @@ fn messages_arrive_once_and_in_order() {
 
 #[test]
 fn no_event_overtakes_a_running_handler() {
-    let mut story = Story::plain(&[]);
+    let mut story = Story::plain();
     let [first, second] = [story.ask(), story.ask()];
     story.invoke(ID, "ask", first);
     story.handle(second);
@@ -160,7 +160,7 @@ fn no_event_overtakes_a_running_handler() {
 #[test]
 fn a_failed_disconnect_is_repeated_also_after_a_crash() {
     for last_status in [200, 500] {
-        let mut story = Story::plain(&[]);
+        let mut story = Story::plain();
         story.fault(Effect::Crash(0));
         story.disconnect(500);
         story.disconnect(last_status);
@@ -172,7 +172,7 @@ fn a_failed_disconnect_is_repeated_also_after_a_crash() {
 #[test]
 fn a_lone_restart_requires_its_close_code() {
     for code in [Some(1012), Some(1001), None] {
-        let mut story = Story::plain(&[]);
+        let mut story = Story::plain();
         story.drain(code);
         story.assert_excused("ends", code == Some(1012));
     }
@@ -183,7 +183,7 @@ fn a_fault_excuses_a_post_only_at_the_called_node_the_owner_or_the_leader() {
     for (crashed, followers, is_excused) in
         [(0, [0, 1], true), (1, [0, 1], true), (2, [0, 1], true), (2, [1, 2], false)]
     {
-        let mut story = Story::plain(&[]);
+        let mut story = Story::plain();
         story.add(Event::Followers(followers.into()));
         story.fault(Effect::Crash(crashed));
         story.fail_post(1, TIMEOUT);
@@ -205,7 +205,7 @@ fn a_fault_of_the_standby_excuses_a_post() {
 #[test]
 fn a_post_does_not_time_out_while_its_nodes_work() {
     for effect in [Effect::Harmless, Effect::Detour(0), Effect::BackendDown, Effect::CellsApart] {
-        let mut story = Story::plain(&[]);
+        let mut story = Story::plain();
         story.fault(effect);
         story.fail_post(1, TIMEOUT);
         assert_eq!(story.violated(), ["errors"], "{effect:?}");
@@ -215,7 +215,7 @@ fn a_post_does_not_time_out_while_its_nodes_work() {
 #[test]
 fn a_client_that_leaves_in_the_end_may_miss_only_posts_that_end_after_the_rest() {
     for is_late in [false, true] {
-        let mut story = Story::plain(&[]);
+        let mut story = Story::plain();
         let post = story.post_with(Feature::MainPath);
         let mut events = [Event::Done(post, Reply::default()), Event::AtRest];
         events.rotate_left(is_late.into());
@@ -230,7 +230,7 @@ fn a_client_that_leaves_in_the_end_may_miss_only_posts_that_end_after_the_rest()
 #[test]
 fn only_a_client_that_has_paused_reads_the_close_behind_a_failed_post_late() {
     for has_paused in [false, true] {
-        let mut story = Story::plain(&[]);
+        let mut story = Story::plain();
         story.records[0].event = Event::Plan(Plan::fixed(3, &[Feature::ShortLifetime]));
         let post = story.post_with(Feature::WaitFor);
         story.see(if has_paused { Seen::Paused } else { Seen::Flushed });
@@ -244,7 +244,7 @@ fn only_a_client_that_has_paused_reads_the_close_behind_a_failed_post_late() {
 fn a_shared_cpu_excuses_only_a_short_timeout() {
     for (shares_cpu, seconds, is_excused) in [(true, 2, true), (true, 8, false), (false, 2, false)]
     {
-        let mut story = Story::plain(&[]);
+        let mut story = Story::plain();
         story.records[0].event = Event::Plan(Plan { shares_cpu, ..Plan::fixed(3, &[]) });
         let post = story.post_with(Feature::Posts);
         let failure = Failure { took: seconds * SECOND, ..Failure::new(TIMEOUT, "") };

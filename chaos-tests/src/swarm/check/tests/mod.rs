@@ -178,7 +178,7 @@ const WRONG: &[(&str, fn(&mut Story))] = &[
     ("lifecycle", |story| _ = story.add(Event::Finished)),
     ("requests", |story| _ = story.call(Operation::Request("ask".into()), "ann")),
     ("replies", |story| {
-        *story = Story::plain(&[]);
+        *story = Story::plain();
         story.drain_too_early();
     }),
     ("ends", |story| story.see(Seen::Lost(None))),
