@@ -24,13 +24,14 @@ pub const V0_4: Release = Release { version: "0.4.0", protocol: 3, commit: "63f3
 pub const V0_5: Release = Release { version: "0.5.0", protocol: 4, commit: "eafb9525" };
 pub const V0_6: Release = Release { version: "0.6.0", protocol: 5, commit: "4dc4205a" };
 pub const V0_7: Release = Release { version: "0.7.0", protocol: 6, commit: "8c4b5534" };
-pub const ALL: [Release; 7] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7];
+pub const V0_8: Release = Release { version: "0.8.0", protocol: 7, commit: "9a68d9bb" };
+pub const ALL: [Release; 8] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8];
 /// The suite `upgrade` begins with this release.
 pub const LAST: Release = ALL[ALL.len() - 1];
 
 impl Release {
     /// Starts nodes with the binary of this release. The first call builds it in `target/releases`, unless a variable such
-    /// as `BINARY_OF_RELEASE_0_7_0` has its path.
+    /// as `BINARY_OF_RELEASE_0_8_0` has its path.
     pub fn launch(self) -> Launch {
         let given = std::env::var_os(self.variable());
         Launch {
@@ -40,7 +41,7 @@ impl Release {
     }
 
     /// Its binary with the profile `release`. The first call builds it in `target/releases`, unless a variable such as
-    /// `BINARY_OF_RELEASE_0_7_0_OPTIMIZED` has its path.
+    /// `BINARY_OF_RELEASE_0_8_0_OPTIMIZED` has its path.
     pub fn optimized_binary(self) -> PathBuf {
         let given = std::env::var_os(format!("{}_OPTIMIZED", self.variable()));
         given.map_or_else(|| self.built("release/posthorn", build_optimized), PathBuf::from)
@@ -86,6 +87,11 @@ impl Release {
     /// Whether it stores deployments.
     pub fn has_deployments(self) -> bool {
         self.protocol >= V0_7.protocol
+    }
+
+    /// Whether it stores if a deployed API or a file has precedence for an ID.
+    pub fn stores_precedence(self) -> bool {
+        self.protocol >= V0_8.protocol
     }
 
     fn variable(self) -> String {

@@ -5,6 +5,7 @@
 pub mod arrivals;
 mod bans;
 pub mod cells;
+pub mod deployments;
 pub mod large_broadcasts;
 pub mod late_attempts;
 pub mod mixed_cells;
@@ -13,6 +14,7 @@ pub mod stored;
 mod stored_cell;
 mod stored_cluster;
 mod stored_deployments;
+mod stored_precedence;
 mod values;
 
 use posthorn_auth::hash::Sha256;

@@ -3,7 +3,7 @@
 //! Most connections are in a snapshot, and the last ones only in the log or its journal. An archive contains the directories,
 //! an earlier state of the first node's log, and what the backend knew of each connection. A release with latest values runs
 //! on three nodes: see `stored_cluster`. Older ones run on one. A release with bans and cells uses both: see `stored_cell`.
-//! A release with deployments stores some: see `stored_deployments`.
+//! A release with deployments stores some: see `stored_deployments` and `stored_precedence`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,6 +19,7 @@ use super::principals;
 use super::stored_cell::{self, Neighbour, StoredCell};
 use super::stored_cluster::{self, Remembered};
 use super::stored_deployments::{self, StoredDeployments};
+use super::stored_precedence;
 use crate::backend::{Backend, backend_api, id_in};
 use crate::cluster::Cluster;
 use crate::releases::{Release, run};
@@ -88,6 +89,9 @@ pub async fn record(release: Release, archive: &Path) {
     if let Some(deployments) = &mut deployments {
         Box::pin(deployments.add_entries(&cluster, stored_deployments::IN_SNAPSHOT)).await;
     }
+    if release.stores_precedence() {
+        Box::pin(stored_precedence::add_entries(&cluster, stored_precedence::IN_SNAPSHOT)).await;
+    }
     connect(400).await;
     eventually("a snapshot to replace the first entries", || async {
         (cluster.metric(0, "posthorn_raft_log_first_index").await? > 10.0).then_some(())
@@ -100,6 +104,9 @@ pub async fn record(release: Release, archive: &Path) {
     }
     if let Some(deployments) = &mut deployments {
         Box::pin(deployments.add_entries(&cluster, stored_deployments::IN_LOG)).await;
+    }
+    if release.stores_precedence() {
+        Box::pin(stored_precedence::add_entries(&cluster, stored_precedence::IN_LOG)).await;
     }
     let term = cluster.metric(0, "posthorn_raft_term").await.unwrap();
     if release.has_journal() {
@@ -144,6 +151,9 @@ pub async fn assert_opens_whole(release: Release, archive: &Path) {
         Some(_) => Some(Box::pin(Neighbour::start(&cluster)).await),
         None => None,
     };
+    if release.stores_precedence() {
+        stored_precedence::add_files(&cluster);
+    }
     cluster.bring_up(0..cluster.len()).await;
     let mut called = BTreeMap::new();
     while called.len() < contexts.len() {
@@ -162,6 +172,9 @@ pub async fn assert_opens_whole(release: Release, archive: &Path) {
     }
     if let Some(deployments) = deployments {
         Box::pin(deployments.assert_are_kept(&cluster)).await;
+    }
+    if release.stores_precedence() {
+        Box::pin(stored_precedence::assert_is_kept(&cluster)).await;
     }
     if let Some(remembered) = remembered {
         remembered.assert_is_over(&cluster).await;
@@ -222,6 +235,9 @@ fn prepare(release: Release, backend: &Backend) -> Cluster {
             if release.has_deployments() {
                 builder = builder.settings(stored_deployments::settings());
             }
+            if release.stores_precedence() {
+                builder = builder.settings(stored_precedence::SETTINGS);
+            }
             if release.has_bans_and_cells() {
                 stored_cell::describe(builder, &apis)
             } else {
@@ -230,7 +246,9 @@ fn prepare(release: Release, backend: &Backend) -> Cluster {
         }
         false => Cluster::of(1).apis(apis),
     };
-    builder.cluster_keys("  snapshot_entries: 100\n").settings(settings).prepare()
+    let cluster = builder.cluster_keys("  snapshot_entries: 100\n").settings(settings).prepare();
+    fs::create_dir(cluster.folder().join(stored_precedence::FOLDER)).unwrap();
+    cluster
 }
 
 /// The backend is the authorizer, too.

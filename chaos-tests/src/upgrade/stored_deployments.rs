@@ -23,9 +23,9 @@ pub(super) struct StoredDeployments {
     apis: BTreeMap<String, Value>,
 }
 
-/// Continues the section `principals`, and grants the APIs of this file.
+/// Continues the section `principals`, and grants the APIs whose IDs begin with `deployed-`.
 pub(super) fn settings() -> String {
-    format!("{}deployed_apis: {{ {IN_SNAPSHOT}: {{}}, {IN_LOG}: {{}} }}\n", deployer_principal())
+    format!("{}deployed_apis: {{ 'deployed-*': {{ apis_max: 10 }} }}\n", deployer_principal())
 }
 
 impl StoredDeployments {

@@ -43,8 +43,16 @@ class Backend {
   async #onHttp(request, response) {
     const event = { method: request.method, url: request.url, headers: headersOf(request.headers), body: bodyOf(await buffer(request)) };
     const connectionId = event.body?.requestContext?.connectionId ?? request.headers['ce-connectionid'];
+    const functionName = request.url.match(/^\/2015-03-31\/functions\/(\w+)\/invocations$/)?.[1];
+    if (functionName) return this.#onInvocation(functionName, connectionId, event, response);
     const { status = 200, headers = {}, body = '' } = this.#onEvent(request.url.split('/')[1], connectionId, event);
     response.writeHead(status, headers).end(Buffer.from(body));
+  }
+
+  /** Lambda's Invoke API. Each function is named after its kind of event. A reply's `returned` is the function's whole result. */
+  #onInvocation(kind, connectionId, event, response) {
+    const { status = 200, headers, body, returned = { statusCode: status, headers, body } } = this.#onEvent(kind, connectionId, event);
+    response.writeHead(200, { 'content-type': 'application/json' }).end(JSON.stringify(returned));
   }
 
   #onGrpc({ request }, respond) {

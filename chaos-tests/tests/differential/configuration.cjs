@@ -17,7 +17,7 @@ const FILES = {
 };
 
 /** These APIs have settings that older releases reject. Give a new setting a new API. */
-const NEWER_APIS = ['latest', 'signed', 'limited', 'deployed'];
+const NEWER_APIS = ['latest', 'signed', 'limited', 'deployed', 'function'];
 
 const TWO_WAY = { route_response_selection_expression: '$default' };
 
@@ -47,6 +47,7 @@ function configuration(ports, backendPorts, newerApis) {
     edge: { listen: at(ports.edge) },
     api: { listen: at(ports.api) },
     admin: { listen: at(ports.admin) },
+    ...(newerApis.includes('function') && { aws: { endpoint: `http://${at(backendPorts.http)}` } }),
     principals: {
       root: { ...principal('root', '*/*/*', '*/*/admin'), hub_keys: [{ key_file: 'hub.key' }] },
       reader: principal('reader', 'main/prod/get', 'main/prod/list'),
@@ -90,6 +91,7 @@ function apis(http, grpc) {
         connection_throttle: { throttling_rate_limit: 0.001, throttling_burst_limit: 2 },
       },
     }),
+    function: api((kind) => ({ integration_type: 'AWS_PROXY', integration_uri: kind, accept_without_status_code: kind === 'connect' })),
     signed: guarded((kind) => ({ ...event(kind), signing_secret_files: ['events.key'] }), 'JWT', {
       jwt_configuration: secret,
       groups_claim: 'realm.teams',

@@ -16,8 +16,8 @@ const { Run } = require('./run.cjs');
 
 // `metrics` is last, because some series appear only after their first use.
 const AREAS = [
-  'calls', 'http', 'handshakes', 'tokens', 'frames', 'replies', 'routes', 'groups', 'histories', 'bans', 'limits',
-  'library', 'commands', 'deployments', 'metrics',
+  'calls', 'http', 'handshakes', 'tokens', 'frames', 'replies', 'functions', 'routes', 'groups', 'histories', 'bans',
+  'limits', 'library', 'commands', 'deployments', 'metrics',
 ];
 
 async function record(binary, settings, areas) {

@@ -12,8 +12,8 @@ const { setTimeout: sleep } = require('node:timers/promises');
 const { FILES, NEWER_APIS, configuration } = require('./configuration.cjs');
 
 const START_MS_MAX = 60_000;
-/** Without the variables of the caller, which could configure a node or name a proxy. */
-const ENVIRONMENT = { PATH: process.env.PATH, TMPDIR: os.tmpdir() };
+/** Without the variables of the caller, which could configure a node or name a proxy. No node may use the machine's AWS role. */
+const ENVIRONMENT = { PATH: process.env.PATH, TMPDIR: os.tmpdir(), AWS_EC2_METADATA_DISABLED: 'true' };
 
 class Node {
   /** Writes the files of a node, but does not start it. */

@@ -7,10 +7,11 @@ mod arrivals;
 mod first_cell;
 mod first_deployment;
 mod first_release;
+mod precedence;
 
-use posthorn_chaos::releases::{self, Release, V0_2, V0_3, V0_4, V0_5, V0_6};
+use posthorn_chaos::releases::{self, Release, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7};
 use posthorn_chaos::upgrade::{
-    self, cells, large_broadcasts, late_attempts, mixed_cells, roll, stored,
+    self, cells, deployments, large_broadcasts, late_attempts, mixed_cells, roll, stored,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,6 +119,57 @@ async fn arrivals_are_reported_beside_a_node_of_release_0_6() {
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_learn_of_a_gap_beside_a_cell_of_release_0_6() {
     mixed_cells::assert_gaps_are_reported(V0_6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_go_from_release_0_7_to_this_one_and_back_and_clients_lose_nothing() {
+    roll::with_posts(V0_7).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_streams_get_whole_histories_while_nodes_come_from_release_0_7() {
+    roll::with_histories(V0_7).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn latest_values_never_go_back_while_nodes_come_from_release_0_7() {
+    roll::with_values(V0_7).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_of_release_0_7_and_of_this_one_elect_each_other_and_hand_over() {
+    roll::with_elections(V0_7).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_cells_come_from_release_0_7_and_keep_their_links_messages_and_bans() {
+    cells::roll(V0_7).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_groups_lose_nothing_in_kills_before_and_after_the_protocol_of_0_7_ends() {
+    large_broadcasts::assert_nothing_is_lost(V0_7).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_changes_have_no_effect_beside_a_node_of_release_0_7() {
+    late_attempts::assert_fenced_for_audiences(V0_7).await;
+    late_attempts::assert_fenced_for_a_connection(V0_7).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn arrivals_are_reported_beside_a_node_of_release_0_7() {
+    upgrade::arrivals::assert_are_reported(V0_7).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cells_of_release_0_7_and_of_this_one_catch_up_with_each_other() {
+    mixed_cells::assert_catch_up(V0_7).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deployments_and_rollbacks_work_while_nodes_come_from_release_0_7() {
+    deployments::roll(V0_7).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

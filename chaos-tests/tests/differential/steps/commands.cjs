@@ -96,6 +96,14 @@ module.exports = async (run) => {
   for (const method of ['ListApis', 'GetDiagnostics'].filter((method) => run.calls.hasMethod(method))) {
     await run.step(`shape/${method}`, async () => shape((await run.calls.json(method, {})).body));
   }
+  if (run.has('GetTraffic', run.calls.hasMethod('GetTraffic'))) {
+    const requests = { ordinary: { apiId: 'main' }, unknown: { apiId: 'unknown' }, empty: {} };
+    await run.each('GetTraffic', requests, async (request) => {
+      const { status, body } = await run.calls.json('GetTraffic', request);
+      // The points depend on the time.
+      return { status, body: { ...body, stages: body.stages?.map(({ name }) => name) ?? null } };
+    });
+  }
   await run.each('check', SETTINGS, async ([path, value]) => {
     run.node.write('checked.yaml', JSON.stringify(withField(run.node.configuration, path, value), null, 1));
     const { exitCode, lines } = await command(run, ['check', 'checked.yaml']);

@@ -65,6 +65,9 @@ async fn stored_documents_keep_their_meaning() {
 fn describe(request: &Request) -> Reply {
     let signed = request.header("webhook-signature").map_or("", |_| "signed ");
     let text = format!("{signed}{} {} {}", request.method, request.target, request.text());
+    if request.target.ends_with("/silent/invocations") {
+        return Reply::new(200, "", "{}");
+    }
     if request.target.ends_with("/invocations") {
         return Reply::new(200, "", json!({ "statusCode": 200, "body": text }).to_string());
     }

@@ -1,12 +1,10 @@
 //! Nodes go from the last release to this one and back, under load.
 
-mod deployments;
-
 use std::process::Command;
 
 use posthorn_chaos::releases::LAST;
 use posthorn_chaos::upgrade::{
-    arrivals, cells, large_broadcasts, late_attempts, mixed_cells, roll,
+    arrivals, cells, deployments, large_broadcasts, late_attempts, mixed_cells, roll,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -57,6 +55,11 @@ async fn an_arrival_at_one_release_is_reported_at_the_other() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cells_of_both_releases_catch_up_with_each_other() {
     mixed_cells::assert_catch_up(LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deployments_and_rollbacks_work_while_nodes_change_their_release() {
+    deployments::roll(LAST).await;
 }
 
 #[test]
