@@ -1,48 +1,82 @@
 //! Untrusted regular expressions: in templates, and as keys of integration responses.
 //!
 //! ```text
-//! text ──regex-syntax──▶ tree ──program──▶ instructions ──search──▶ matches
+//! text ──parse──▶ tree ──compile──▶ program ──search──▶ matches
 //! ```
 //!
-//! The syntax and the results are those of the crate `regex`. Its engines are not used, because
-//! they can neither report their work nor stop at a limit. They also take quadratic time to find
-//! all matches, and compile a Unicode class such as `\w` again for each repetition.
+//! The syntax and the results are those of `java.util.regex`, which API Gateway uses, except for
+//! the few cases in [`Difference`]. No library is used for searching, because none can report its
+//! work or stop at a limit.
 //!
 //! Invariants:
 //!
 //! * Compiling and searching charge all their work to a budget.
 //! * Finding all matches takes time linear in the text. So Java's lookaround and backreferences are
 //!   not supported.
+//! * A pattern that the crate `regex` accepts is valid, because released templates may use it.
 //!
-//! Checked by `matches_equal_those_of_the_regex_crate` and `finding_all_matches_takes_linear_time`.
+//! Checked by the comparison in `tests/java`, `finding_all_matches_takes_linear_time` and
+//! `patterns_that_the_regex_crate_accepts_are_valid`.
 
-mod classes;
+mod compile;
+mod cursor;
+mod keys;
+mod look;
+mod marks;
+mod parse;
+mod parse_class;
 mod program;
+mod replacement;
 mod search;
+mod sets;
 #[cfg(test)]
 mod tests;
-
-use regex_syntax::ast::parse::ParserBuilder;
-use regex_syntax::hir::translate::Translator;
-use regex_syntax::hir::{Hir, Look};
+mod tree;
 
 use crate::budget::{Budget, OverBudget};
 use crate::pattern::program::Program;
+pub(crate) use crate::pattern::replacement::{Piece, Replacement};
 pub(crate) use crate::pattern::search::{Groups, Search};
+use crate::pattern::tree::{GroupTable, Tree};
 
 const BYTES_MAX: usize = 1024;
-const NESTED_MAX: u32 = 32;
-const STEPS_PER_PATTERN: usize = 4000;
-const STEPS_PER_BYTE: usize = 400;
+const STEPS_PER_PATTERN: usize = 2000;
 
+/// A compiled regular expression.
 #[derive(Debug, Clone)]
-pub struct Pattern(Program);
+pub struct Pattern {
+    program: Program,
+    groups: GroupTable,
+    difference: Option<Difference>,
+}
 
 /// Where a pattern must match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Extent {
     Anywhere,
     WholeText,
+}
+
+/// A way in which a pattern or its replacement can give another result than in Java.
+///
+/// `\d`, `\s` and `\b` also cover Unicode, but that matters too rarely for a warning.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Difference {
+    #[error("`{0}` is Rust's syntax: API Gateway rejects it or gives it another meaning")]
+    RustSyntax(Box<str>),
+    #[error(
+        "`\\w` also matches letters such as `é`, unlike in API Gateway: begin the pattern with \
+         `(?-u)` for ASCII, or with `(?U)` for Unicode"
+    )]
+    UnicodeWords,
+    #[error("API Gateway ignores the case only of ASCII letters: write `(?iu)` for all letters")]
+    UnicodeCase,
+    #[error(
+        "`{0}` in the replacement names no group and inserts nothing, but fails in API Gateway"
+    )]
+    MissingGroup(Box<str>),
+    #[error("`{0}` is inside a repeated group, so API Gateway may insert an earlier match of it")]
+    RepeatedGroup(Box<str>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -62,15 +96,11 @@ impl Pattern {
         if text.len() > BYTES_MAX {
             return Err(invalid(format_args!("longer than {BYTES_MAX} bytes")));
         }
-        budget.pay(STEPS_PER_PATTERN + text.len() * STEPS_PER_BYTE)?;
-        let mut parser = ParserBuilder::new().nest_limit(NESTED_MAX).build();
-        let mut syntax = parser.parse(text).map_err(invalid)?;
-        budget.pay(classes::prepare(&mut syntax))?;
-        let mut tree = Translator::new().translate(text, &syntax).map_err(invalid)?;
-        if extent == Extent::WholeText {
-            tree = Hir::concat(vec![Hir::look(Look::Start), tree, Hir::look(Look::End)]);
-        }
-        Program::compile(&tree, budget).map(Pattern)
+        budget.pay(STEPS_PER_PATTERN)?;
+        let Tree { root, classes, groups, difference } = parse::parse(text, budget)?;
+        let group_count = groups.is_inside_repetition.len();
+        let program = compile::compile(&root, classes, group_count, extent, budget)?;
+        Ok(Pattern { program, groups, difference })
     }
 
     /// For short texts, such as a status: it has no limit.
@@ -87,7 +117,12 @@ impl Pattern {
     }
 
     pub(crate) fn search<'a>(&'a self, text: &'a str, groups: Groups) -> Search<'a> {
-        Search::new(&self.0, text, groups)
+        Search::new(&self.program, text, groups)
+    }
+
+    /// The most important way in which Java reads the pattern differently.
+    pub fn difference(&self) -> Option<&Difference> {
+        self.difference.as_ref()
     }
 }
 

@@ -3,17 +3,28 @@
 //! The search marks each branch that it takes at a position. If it gets there again, that attempt
 //! has failed before. The marks beyond a match stay valid for the next one. So `<[^>]*>|<` reads to
 //! the end of `<<<<` only once, and not once for each match.
+//!
+//! Two things besides the position decide what follows a branch, and so have marks of their own:
+//!
+//! * An empty iteration ends its repetition. So a branch has a separate mark for each number of
+//!   enclosing iterations that have read nothing yet.
+//! * An attempt that fails after the end of an atomic group also fails the other choices in that
+//!   group. So a branch has a mark for each enclosing atomic group whose end it has led to.
 
 use std::ops::Range;
 
-use regex_automata::util::look::LookMatcher;
-
-use crate::budget::{Budget, OverBudget};
-use crate::pattern::program::{Action, END, Place, Program};
+use crate::budget::{Budget, OverBudget, comparisons};
+use crate::pattern::keys::{KeySet, key_at};
+use crate::pattern::look::Look;
+use crate::pattern::marks::Marks;
+use crate::pattern::program::{Action, Branch, Place, Program, Shortcut};
 
 const INSTRUCTION_STEPS: usize = 7;
-/// For an instruction that looks up a character beyond ASCII in a table.
-const UNICODE_STEPS: usize = 25;
+/// For a byte that is skipped because of its key.
+const SKIP_STEPS: usize = 2;
+/// A run of skipped characters stops at each multiple of this to leave a mark. Another attempt
+/// that enters the run finds the mark, and does not read to the run's end again.
+const RUN_BYTES: usize = 32;
 const UNSET: u32 = u32::MAX;
 
 /// Holds memory of the budget until its [`end`](Search::end).
@@ -22,13 +33,11 @@ pub(crate) struct Search<'a> {
     text: &'a str,
     /// Where the next match may begin.
     from: usize,
-    last_end: Option<usize>,
     marks: Marks,
     /// The actions to take if the current attempt fails. The last is first.
     pending: Vec<Pending>,
     /// The start and end of each group. Empty if groups are skipped.
     slots: Vec<u32>,
-    looks: LookMatcher,
 }
 
 /// Whether a search notes where groups match.
@@ -38,17 +47,36 @@ pub(crate) enum Groups {
     Skip,
 }
 
-/// A row for each position from `base` on, with a bit for each branch.
-struct Marks {
-    bits: Vec<u8>,
-    base: usize,
-    row_bytes: usize,
+/// The progress of an attempt to match.
+#[derive(Clone, Copy)]
+struct State {
+    place: Place,
+    at: usize,
+    /// The number of enclosing iterations that have read nothing yet.
+    empty_iterations: u8,
 }
 
 #[derive(Clone, Copy)]
 enum Pending {
-    Try { place: Place, at: u32 },
-    Restore { slot: u16, to: u32 },
+    /// A choice that is left.
+    Try {
+        place: Place,
+        at: u32,
+        empty_iterations: u8,
+    },
+    Restore {
+        slot: u16,
+        to: u32,
+    },
+    /// The beginning of an atomic group that has not ended.
+    Atomic,
+    /// A branch that the attempt has taken inside `depth` atomic groups that have not ended. The
+    /// end of the innermost one sets `mark`.
+    Taken {
+        mark: u32,
+        at: u32,
+        depth: u8,
+    },
 }
 
 impl<'a> Search<'a> {
@@ -58,15 +86,13 @@ impl<'a> Search<'a> {
             program,
             text,
             from: 0,
-            last_end: None,
-            marks: Marks { bits: Vec::new(), base: 0, row_bytes: program.branches.div_ceil(8) },
+            marks: Marks::new(program.marks),
             pending: Vec::new(),
             slots: vec![UNSET; slots],
-            looks: LookMatcher::new(),
         }
     }
 
-    /// The next match. An empty one directly after another match is skipped.
+    /// The next match. As in Java, it can be empty and begin where the last match ended.
     pub fn next(&mut self, budget: &mut Budget) -> Result<Option<Range<usize>>, OverBudget> {
         if self.text.len() >= UNSET as usize {
             return Err(OverBudget);
@@ -74,19 +100,20 @@ impl<'a> Search<'a> {
         budget.pay(20 + self.slots.len())?;
         self.slots.fill(UNSET);
         while let Some(start) = self.next_start(budget)? {
-            self.from = start + 1;
             self.marks.forget_before(start);
-            let Some(end) = self.match_at(start, budget)? else { continue };
-            // The marks that led to this match are no failures.
-            budget.pay(self.marks.row_bytes / 8)?;
-            self.marks.clear_row(end);
-            self.pending.clear();
-            if self.last_end.replace(end) == Some(end) {
-                budget.pay(self.slots.len())?;
-                self.slots.fill(UNSET);
+            let Some(end) = self.match_at(start, budget)? else {
+                let mut failed = start;
+                if !self.program.is_anchored {
+                    failed = self.program.leading_run.skip(self.text, start, usize::MAX);
+                    budget.pay(SKIP_STEPS * (failed - start))?;
+                }
+                self.from = self.position_after(failed);
                 continue;
-            }
-            self.from = self.from.max(end);
+            };
+            // The marks that led to this match are no failures.
+            self.marks.clear_row(end, budget)?;
+            self.pending.clear();
+            self.from = if end > start { end } else { self.position_after(end) };
             if let [first, last, ..] = &mut *self.slots {
                 *first = start as u32;
                 *last = end as u32;
@@ -97,7 +124,7 @@ impl<'a> Search<'a> {
     }
 
     pub fn end(self, budget: &mut Budget) {
-        budget.release(self.marks.bits.capacity() + self.pending.capacity() * size_of::<Pending>());
+        budget.release(self.marks.bytes() + self.pending.capacity() * size_of::<Pending>());
     }
 
     /// The text that a group has captured in the last match.
@@ -106,32 +133,33 @@ impl<'a> Search<'a> {
         self.text.get(slots[0] as usize..slots[1] as usize)
     }
 
-    pub fn group_named(&self, name: &str) -> Option<&'a str> {
-        self.group(*self.program.group_names.get(name)?)
+    /// The position of the next character. After the end of the text, there is no valid position.
+    fn position_after(&self, at: usize) -> usize {
+        let (_, length) = key_at(self.text, at);
+        at + length.max(1)
     }
 
     /// The next character at which a match can begin.
     fn next_start(&self, budget: &mut Budget) -> Result<Option<usize>, OverBudget> {
-        let first = &self.program.instructions[usize::from(self.program.start)].first;
+        let first = self.program.instructions[usize::from(self.program.start)].first;
         let last = if self.program.is_anchored { 0 } else { self.text.len() };
-        let bytes = self.text.as_bytes();
-        let mut at = self.from;
-        while at < last && !(first.contains(bytes[at]) && self.text.is_char_boundary(at)) {
-            at += 1;
-        }
-        budget.pay(INSTRUCTION_STEPS + 2 * (at - self.from))?;
+        let at = KeySet::ALL.without(first).skip(self.text, self.from, last);
+        budget.pay(INSTRUCTION_STEPS + SKIP_STEPS * (at - self.from))?;
         Ok((at <= last).then_some(at))
     }
 
     /// The end of the match that begins here.
     fn match_at(&mut self, start: usize, budget: &mut Budget) -> Result<Option<usize>, OverBudget> {
-        let mut end = self.follow(self.program.start, start, budget)?;
+        let state = State { place: self.program.start, at: start, empty_iterations: 0 };
+        let mut end = self.follow(state, budget)?;
         while end.is_none() {
             match self.pending.pop() {
-                Some(Pending::Try { place, at }) => {
-                    end = self.follow(place, at as usize, budget)?;
+                Some(Pending::Try { place, at, empty_iterations }) => {
+                    end =
+                        self.follow(State { place, at: at as usize, empty_iterations }, budget)?;
                 }
                 Some(Pending::Restore { slot, to }) => self.slots[usize::from(slot)] = to,
+                Some(Pending::Atomic | Pending::Taken { .. }) => {}
                 None => break,
             }
         }
@@ -141,123 +169,176 @@ impl<'a> Search<'a> {
     /// Follows the first choice of each branch, up to a match or a failure.
     fn follow(
         &mut self,
-        mut place: Place,
-        mut at: usize,
+        mut state: State,
         budget: &mut Budget,
     ) -> Result<Option<usize>, OverBudget> {
         let program = self.program;
         loop {
             budget.pay(INSTRUCTION_STEPS)?;
-            let instruction = &program.instructions[usize::from(place)];
-            let byte = self.byte_at(at);
-            if !instruction.first.contains(byte) {
+            let instruction = &program.instructions[usize::from(state.place)];
+            let (key, length) = key_at(self.text, state.at);
+            if !instruction.first.contains(key) {
                 return Ok(None);
             }
-            place = match &instruction.action {
-                Action::Class { class, next } if !byte.is_ascii() => {
-                    budget.pay(UNICODE_STEPS)?;
-                    let Some(bytes) = self.read_character(*class, at) else { return Ok(None) };
-                    at += bytes;
+            state.place = match &instruction.action {
+                Action::Read { class, next } => {
+                    if length > 1 && !self.is_in_class(*class, state.at, budget)? {
+                        return Ok(None);
+                    }
+                    state.at += length;
+                    state.empty_iterations = 0;
                     *next
                 }
-                Action::Byte { next } | Action::Class { next, .. } => {
-                    at += 1;
+                Action::NotBefore { class, next } => {
+                    if length > 1 && self.is_in_class(*class, state.at, budget)? {
+                        return Ok(None);
+                    }
                     *next
                 }
                 Action::Look { look, next } => {
-                    let is_ascii = self.byte_at(at.saturating_sub(1)).is_ascii() && byte.is_ascii();
-                    budget.pay(if is_ascii { 30 } else { 3 * UNICODE_STEPS })?;
-                    if !self.looks.matches(*look, self.text.as_bytes(), at) {
+                    if !self.holds(*look, state.at, budget)? {
                         return Ok(None);
                     }
                     *next
                 }
                 Action::Save { slot, next } => {
                     if let Some(position) = self.slots.get_mut(usize::from(*slot)) {
-                        let to = std::mem::replace(position, at as u32);
+                        let to = std::mem::replace(position, state.at as u32);
                         budget.push(&mut self.pending, Pending::Restore { slot: *slot, to })?;
                     }
                     *next
                 }
-                Action::Branch { number, choices } => {
-                    if !self.marks.insert(*number, at, budget)? {
-                        return Ok(None);
-                    }
-                    let Some(choice) = self.choose(choices, at, budget)? else { return Ok(None) };
-                    choice
+                Action::Branch(branch) => match self.branch(branch, &mut state, budget)? {
+                    Some(choice) => choice,
+                    None => return Ok(None),
+                },
+                Action::BeginIteration { next } => {
+                    state.empty_iterations += 1;
+                    *next
                 }
-                Action::Match => return Ok(Some(at)),
+                Action::EndIteration { next, .. } if state.empty_iterations == 0 => *next,
+                Action::EndIteration { exit, .. } => {
+                    state.empty_iterations -= 1;
+                    *exit
+                }
+                Action::BeginAtomic { next } => {
+                    budget.push(&mut self.pending, Pending::Atomic)?;
+                    *next
+                }
+                Action::EndAtomic { next } => {
+                    self.end_atomic_group(budget)?;
+                    *next
+                }
+                Action::Match => return Ok(Some(state.at)),
             };
         }
     }
 
-    /// Returns the first choice that can read the next byte, and keeps the others for later.
+    /// Whether the character here is in the class.
+    fn is_in_class(&self, class: u16, at: usize, budget: &mut Budget) -> Result<bool, OverBudget> {
+        let ranges = self.program.classes[usize::from(class)].ranges().len();
+        budget.pay(8 + 2 * comparisons(ranges))?;
+        let character = self.text[at..].chars().next();
+        Ok(character.is_some_and(|character| self.program.class_contains(class, character)))
+    }
+
+    fn holds(&self, look: Look, at: usize, budget: &mut Budget) -> Result<bool, OverBudget> {
+        let (before, after) = self.text.split_at(at);
+        let neighbors = [before.as_bytes().last(), after.as_bytes().first()];
+        let lookups = neighbors.into_iter().flatten().filter(|byte| !byte.is_ascii()).count();
+        budget.pay(10 + 35 * lookups)?;
+        Ok(look.holds(before, after))
+    }
+
+    /// Returns the first choice that can read the next character, and keeps the others for later.
+    /// Returns None if there is none, or if the branch has failed here before.
     #[inline]
-    fn choose(
+    fn branch(
         &mut self,
-        choices: &[Place],
-        at: usize,
+        branch: &Branch,
+        state: &mut State,
         budget: &mut Budget,
     ) -> Result<Option<Place>, OverBudget> {
-        budget.pay(2 * choices.len())?;
-        let byte = self.byte_at(at);
+        if let Some(Shortcut::Run(keys)) = branch.shortcut.as_deref() {
+            let end = keys.skip(self.text, state.at, state.at.next_multiple_of(RUN_BYTES));
+            if end > state.at {
+                budget.pay(SKIP_STEPS * (end - state.at))?;
+                state.at = end;
+                state.empty_iterations = 0;
+            }
+        }
+        if !self.mark(branch, *state, budget)? {
+            return Ok(None);
+        }
+
+        let (key, length) = key_at(self.text, state.at);
+        let choices = branch.choices_at(key);
+        budget.pay(length + 2 * choices.len())?;
         let mut chosen = None;
         for choice in choices.iter().rev() {
-            if self.program.instructions[usize::from(*choice)].first.contains(byte)
+            if self.program.instructions[usize::from(*choice)].first.contains(key)
                 && let Some(place) = chosen.replace(*choice)
             {
-                budget.push(&mut self.pending, Pending::Try { place, at: at as u32 })?;
+                let State { at, empty_iterations, .. } = *state;
+                let choice_left = Pending::Try { place, at: at as u32, empty_iterations };
+                budget.push(&mut self.pending, choice_left)?;
             }
         }
         Ok(chosen)
     }
 
-    /// The length of the character here, if it is in the class.
-    fn read_character(&self, class: u16, at: usize) -> Option<usize> {
-        let character = self.text.get(at..)?.chars().next()?;
-        let ranges = &self.program.classes[usize::from(class)];
-        let (low, _) = ranges.get(ranges.partition_point(|(_, high)| *high < character))?;
-        (*low <= character).then(|| character.len_utf8())
-    }
-
+    /// Marks the branch as taken. If it was taken before, repeats the effect of that failure on the
+    /// enclosing atomic groups, and returns false.
     #[inline]
-    fn byte_at(&self, at: usize) -> u8 {
-        self.text.as_bytes().get(at).copied().unwrap_or(END)
-    }
-}
-
-impl Marks {
-    /// Returns false if the mark was there.
-    #[inline]
-    fn insert(&mut self, branch: u16, at: usize, budget: &mut Budget) -> Result<bool, OverBudget> {
-        let row = (at - self.base) * self.row_bytes;
-        if row >= self.bits.len() {
-            // A few more rows, so that the next positions need not get here.
-            let length = row + self.row_bytes * (1 + 32 / self.row_bytes);
-            let more = length - self.bits.len();
-            budget.pay(10 + more / 8)?;
-            budget.reserve(&mut self.bits, more)?;
-            self.bits.resize(length, 0);
+    fn mark(
+        &mut self,
+        branch: &Branch,
+        state: State,
+        budget: &mut Budget,
+    ) -> Result<bool, OverBudget> {
+        let depth = branch.atomic_depth;
+        let mark = branch.first_mark + u32::from(state.empty_iterations) * (1 + u32::from(depth));
+        if self.marks.insert(mark, state.at, budget)? {
+            if depth > 0 {
+                let taken = Pending::Taken { mark: mark + 1, at: state.at as u32, depth };
+                budget.push(&mut self.pending, taken)?;
+            }
+            return Ok(true);
         }
-        let bits = &mut self.bits[row + usize::from(branch / 8)];
-        let bit = 1 << (branch % 8);
-        let is_new = *bits & bit == 0;
-        *bits |= bit;
-        Ok(is_new)
-    }
-
-    /// Reuses the memory once all rows are before `start`.
-    fn forget_before(&mut self, start: usize) {
-        if (start - self.base) * self.row_bytes >= self.bits.len() {
-            self.bits.clear();
-            self.base = start;
+        for level in 1..=u32::from(depth) {
+            if !self.marks.contains(mark + level, state.at) {
+                break;
+            }
+            self.end_atomic_group(budget)?;
         }
+        Ok(false)
     }
 
-    fn clear_row(&mut self, at: usize) {
-        let row = (at - self.base) * self.row_bytes;
-        if let Some(bits) = self.bits.get_mut(row..row + self.row_bytes) {
-            bits.fill(0);
+    /// Discards the choices that are left in the innermost atomic group, and marks the branches
+    /// that have led to its end.
+    fn end_atomic_group(&mut self, budget: &mut Budget) -> Result<(), OverBudget> {
+        let begin = self.pending.iter().rposition(|entry| matches!(entry, Pending::Atomic));
+        let begin = begin.expect("an atomic group begins before it ends");
+        budget.pay(INSTRUCTION_STEPS * (self.pending.len() - begin))?;
+        let mut kept = begin;
+        for index in begin..self.pending.len() {
+            let mut entry = self.pending[index];
+            match &mut entry {
+                Pending::Atomic | Pending::Try { .. } => continue,
+                Pending::Restore { .. } => {}
+                Pending::Taken { mark, at, depth } => {
+                    self.marks.insert(*mark, *at as usize, budget)?;
+                    *mark += 1;
+                    *depth -= 1;
+                    if *depth == 0 {
+                        continue;
+                    }
+                }
+            }
+            self.pending[kept] = entry;
+            kept += 1;
         }
+        self.pending.truncate(kept);
+        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Compares patterns with the crate `regex`, and checks their cost.
+//! Checks the cost of patterns, and what remains of Rust's syntax. `tests/java` checks the rest.
 
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -7,71 +7,73 @@ use regex::Regex;
 
 use super::*;
 
-const ATOMS: &[&str] = &[
-    "a",
-    "b",
-    "ab",
-    "é",
-    "😀",
-    "",
-    ".",
-    "(?s:.)",
-    "[^a]",
-    "[a-cé]",
-    r"\s",
-    r"\d",
-    r"(?-u:\w)",
-    "(?i:É)",
-    "(?i:k)",
-    r"(?i:[\d\n]k)",
-    "^",
-    "$",
-    "(?m:^)",
-    "(?m:$)",
-    r"\b",
-    r"\B",
-    "[a&&b]",
-];
-const REPETITIONS: &[&str] = &["*", "+", "?", "*?", "+?", "??", "{2}", "{0,2}", "{1,3}?", "{2,}"];
+/// Parts of patterns, most of which mean something only next to others.
+const FRAGMENTS: &str = r"a b é 1 , : _ < > ! # ~ & - -- && ~~ [ [ [^ ] ] ] ( (?: (?i) (?x) (?R)
+    (?U) (?-u) (?P<n_1> (?<é> ) ) | * + ? {2} {1,} { } ^ $ . \ \w \D \v \b \b{end} \< \pL \p{Greek}
+    \P{sc!=Han} \x41 \u{e9} \U0001F600 [:alpha:] [:^word:] [:";
 
-fn patterns() -> impl Strategy<Value = String> {
-    select(ATOMS).prop_map(str::to_owned).prop_recursive(4, 16, 3, |part| {
-        let parts = || prop::collection::vec(part.clone(), 2..4);
-        prop_oneof![
-            parts().prop_map(|parts| parts.concat()),
-            parts().prop_map(|parts| format!("(?:{})", parts.join("|"))),
-            part.clone().prop_map(|part| format!("({part})")),
-            (part.clone(), select(REPETITIONS)).prop_map(|(part, how)| format!("(?:{part}){how}")),
-        ]
-    })
+/// Characters for classes. Java and Rust agree on their cases.
+const ITEMS: &[&str] = &["a", "b-k", "é", "K", r"\w", r"\D", r"\s", "[:^upper:]", "[^a-c]", r"\pL"];
+
+fn fragment() -> impl Strategy<Value = &'static str> {
+    select(Vec::from_iter(FRAGMENTS.split_whitespace()))
+}
+
+fn config(cases: u32) -> ProptestConfig {
+    ProptestConfig { cases, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(config(3000))]
 
     #[test]
-    fn matches_equal_those_of_the_regex_crate(
-        pattern in patterns(),
-        texts in prop::collection::vec("[aabbcéÉK😀1 \n]{0,12}|[ab]{30,80}", 6),
+    fn patterns_that_the_regex_crate_accepts_are_valid(
+        fragments in prop::collection::vec(fragment(), 1..6),
+        frame in select(&[("", ""), ("[", "]"), ("(a", ")")][..]),
     ) {
-        let anywhere = Regex::new(&pattern).unwrap();
-        let whole = Regex::new(&format!(r"\A(?:{pattern})\z")).unwrap();
-        for text in &texts {
-            let groups = anywhere.captures_len();
-            let expected: Vec<_> = anywhere.captures_iter(text).map(|found| {
-                let texts = found.iter().map(|group| group.map(|group| group.as_str()));
-                (found.get(0).unwrap().range(), texts.collect::<Vec<_>>())
-            }).collect();
-            let compiled = compile(&pattern, Extent::Anywhere);
-            let mut search = compiled.search(text, Groups::Capture);
-            let mut found = Vec::new();
-            while let Some(range) = search.next(&mut { Budget::UNLIMITED }).unwrap() {
-                found.push((range, (0..groups).map(|group| search.group(group)).collect::<Vec<_>>()));
-            }
-            prop_assert_eq!(found, expected, "{:?}", text);
-            let is_whole = compile(&pattern, Extent::WholeText).is_match(text);
-            prop_assert_eq!(is_whole, whole.is_match(text), "{:?}", text);
+        let text = format!("{}{}{}", frame.0, fragments.concat(), frame.1);
+        let compiled = Pattern::compile(&text, Extent::Anywhere, &mut { Budget::UNLIMITED });
+        if let Err(error) = compiled {
+            prop_assert!(regex_syntax::parse(&text).is_err(), "{text}: {error}");
         }
+    }
+}
+
+proptest! {
+    #![proptest_config(config(200))]
+
+    #[test]
+    fn classes_in_the_syntax_of_rust_keep_their_meaning(
+        opening in select(&["[", "[^", "(?i)[", "(?i)[^"][..]),
+        items in prop::collection::vec(select(ITEMS), 4),
+        operator in select(&["--", "~~", "&&"][..]),
+    ) {
+        let text = format!("{opening}{}{operator}{}]", items[..2].concat(), items[2..].concat());
+        let expected = Regex::new(&text).unwrap();
+        let pattern = compile(&text, Extent::Anywhere);
+        for character in "abkAKéÉж1٣ \u{A0}-~&:\u{212A}😀".chars().map(String::from) {
+            let is_match = pattern.is_match(&character);
+            prop_assert_eq!(is_match, expected.is_match(&character), "{} {}", text, character);
+        }
+    }
+}
+
+#[test]
+fn the_syntax_of_rust_works_and_is_noted() {
+    for (text, matched, noted) in [
+        ("[[:alpha:]]+", "ab", "[:alpha:]"),
+        (r"[\w--\d]+", "ab", "--"),
+        ("a{2}{2}", "aaaa", "{2}{2}"),
+        ("a{1, 2}", "aa", "{1, 2}"),
+        ("(?P<n>a)", "a", "(?P<n>"),
+        (r"\b{start}a\b{end}", "a", r"\b{start}"),
+        (r"\p{Greek}", "λ", r"\p{Greek}"),
+        (r"\u{1F600}", "😀", r"\u{1F600}"),
+        ("[A-[]", "Z", "A-["),
+    ] {
+        let pattern = compile(text, Extent::WholeText);
+        assert!(pattern.is_match(matched), "{text}");
+        assert_eq!(pattern.difference(), Some(&Difference::RustSyntax(noted.into())));
     }
 }
 
@@ -83,33 +85,83 @@ fn finding_all_matches_takes_linear_time() {
         ("(aa)*b|a", "a", 1),
         (r"\s+$", " \t", 0),
         ("(a*)*b", "a", 0),
+        ("é[^b]*+b", "é", 0),
+        ("(?:aa|b)*+b", "a", 0),
+        ("(?>(?:aa|b)++c?)b|a", "a", 1),
     ] {
-        let pattern = compile(pattern, Extent::Anywhere);
+        let compiled = compile(pattern, Extent::Anywhere);
         let text = unit.repeat(10_000) + "x";
-        let mut budget = Budget::new(200 * text.len() as u64, 100 * text.len());
-        let mut search = pattern.search(&text, Groups::Skip);
-        let count = std::iter::from_fn(|| search.next(&mut budget).unwrap()).count();
-        assert_eq!(count, 10_000 * matches_per_unit, "{unit}");
+        let mut budget = Budget::new(400 * text.len() as u64, 200 * text.len());
+        let mut search = compiled.search(&text, Groups::Skip);
+        let count = std::iter::from_fn(|| search.next(&mut budget).expect(pattern)).count();
+        assert_eq!(count, 10_000 * matches_per_unit, "{pattern}");
     }
 }
 
 #[test]
-fn unicode_classes_can_be_repeated() {
-    let pattern = compile(r"\w{3,255}", Extent::WholeText);
-    let results = ["ann_7", "Zoë", "ab", "a b c"].map(|name| pattern.is_match(name));
-    assert_eq!(results, [true, true, false, false]);
-    assert!(!compile(r"(?-u)\w{3,16}", Extent::WholeText).is_match("Zoë"));
+fn usual_searches_take_few_steps_for_each_byte() {
+    let english = "The weather was fine, so we went to the <b>other</b> side. ".repeat(200);
+    let russian = "Погода была хорошая, и мы пошли на другую сторону реки. ".repeat(200);
+    let stems = ('а'..='я').flat_map(|first| [format!("{first}орт"), format!("{first}ыск")]);
+    let alternatives = format!("(?i){}", Vec::from_iter(stems).join("|"));
+    for (pattern, text, steps_per_byte) in [
+        (r"(?is).*\bword\b.*", &english, 12),
+        (r"(?is).*\bслово\b.*", &russian, 12),
+        ("(?s).*<b>(.*?)</b>.*", &english, 12),
+        ("(?s).*<a>(.*?)</a>.*", &english, 12),
+        (&alternatives, &russian, 50),
+    ] {
+        let compiled = compile(pattern, Extent::Anywhere);
+        let mut budget = Budget::UNLIMITED;
+        compiled.search(text, Groups::Capture).next(&mut budget).unwrap();
+        let steps = (Budget::UNLIMITED.steps() - budget.steps()) / text.len() as u64;
+        assert!(steps <= steps_per_byte, "{pattern}: {steps}");
+    }
+}
+
+#[test]
+fn usual_patterns_take_few_steps_to_compile() {
+    for text in [r"(?i)(^|[^\p{L}])word([^\p{L}]|$)", r"(?i)[a\S]", r"(?i)\b[\w.-]+@\w+\b"] {
+        let compiled = Pattern::compile(text, Extent::Anywhere, &mut Budget::new(150_000, 50_000));
+        assert_eq!(compiled.err(), None, "{text}");
+    }
 }
 
 #[test]
 fn classes_that_are_slow_to_build_are_charged_first() {
-    let compile = |class: &str, count| {
-        let text = format!("(?i){}", class.repeat(count));
-        Pattern::compile(&text, Extent::Anywhere, &mut Budget::for_mapping(0)).err()
-    };
-    assert_eq!(compile(r"[\s\S]", 100), None);
-    assert_eq!(compile(r"[a\S]", 1), None);
-    assert_eq!(compile(r"[a\S]", 100), Some(PatternError::OverBudget(OverBudget)));
+    for class in [r"(?i)[\x00-\x{10FFFF}]", r"\p{age=15.0}"] {
+        let mut budget = Budget::new(4_000_000, usize::MAX);
+        let compiled = Pattern::compile(&class.repeat(40), Extent::Anywhere, &mut budget);
+        assert_eq!(compiled.err(), Some(PatternError::OverBudget(OverBudget)), "{class}");
+    }
+}
+
+#[test]
+fn classes_cover_unicode_unless_the_pattern_turns_that_off() {
+    let pattern = compile(r"\w{3,255}", Extent::WholeText);
+    let results = ["ann_7", "Zoë", "ab", "a b c"].map(|name| pattern.is_match(name));
+    assert_eq!(results, [true, true, false, false]);
+    for (text, matched) in
+        [(r"\w", "ë"), (r"\d", "٣"), (r"\s", "\u{A0}"), ("(?i)ë", "Ë"), (r"\bë", "ë")]
+    {
+        assert!(compile(text, Extent::WholeText).is_match(matched), "{text}");
+        assert!(!compile(&format!("(?-u){text}"), Extent::WholeText).is_match(matched), "{text}");
+    }
+}
+
+#[test]
+fn patterns_that_are_too_large_are_rejected() {
+    let deep = ["(".repeat(500), "[".repeat(500), "[a".to_owned() + &"&&a".repeat(300)];
+    let large =
+        ["a".to_owned() + &"*".repeat(1000), "(?:(?:){9999}){9999}".into(), "a{99999}".into()];
+    for text in deep.iter().chain(&large) {
+        let compiled = Pattern::compile(text, Extent::Anywhere, &mut { Budget::UNLIMITED });
+        let error = compiled.unwrap_err().to_string();
+        assert!(
+            error.starts_with("nested too deeply") || error.starts_with("too large"),
+            "{error}"
+        );
+    }
 }
 
 fn compile(text: &str, extent: Extent) -> Pattern {

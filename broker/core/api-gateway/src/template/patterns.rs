@@ -1,12 +1,14 @@
 //! The methods of strings that take a regular expression: `matches`, `replaceAll`, `replaceFirst`
 //! and `split`.
 
-use crate::pattern::{Extent, Groups, Search};
+use crate::budget::Budget;
+use crate::pattern::{Difference, Extent, Groups, Pattern, PatternError, Piece, Replacement};
+use crate::template::RenderFault;
 use crate::template::heap::{Heap, Outcome, Value};
 use crate::template::tree::Text;
 
-/// No pattern is long enough for more named groups.
-const GROUPS_MAX: usize = 255;
+/// For reading a byte of a replacement, which can be part of a group's name.
+const REPLACEMENT_BYTE_STEPS: usize = 8;
 
 impl Heap {
     pub fn matches(&mut self, text: &str, pattern: &Text) -> Outcome<Value> {
@@ -14,6 +16,7 @@ impl Heap {
         Ok(Value::Boolean(pattern.is_match_within(text, &mut self.budget)?))
     }
 
+    /// Replaces the first `count` matches of the pattern `with`.
     pub fn replace(&mut self, text: &str, with: &Text, by: &str, count: usize) -> Outcome<Value> {
         let pattern = self.pattern(with, Extent::Anywhere)?;
         let groups = if by.contains('$') { Groups::Capture } else { Groups::Skip };
@@ -23,7 +26,15 @@ impl Heap {
         for _ in 0..count {
             let Some(found) = search.next(&mut self.budget)? else { break };
             self.append(&mut replaced, &text[copied..found.start])?;
-            self.expand(&mut replaced, &search, by)?;
+            self.pay(by.len() * REPLACEMENT_BYTE_STEPS)?;
+            for piece in Replacement::new(by, &pattern) {
+                let inserted = match piece {
+                    Piece::Text(literal) => literal,
+                    Piece::Group { number, .. } => search.group(number).unwrap_or_default(),
+                    Piece::Invalid(_) => "",
+                };
+                self.append(&mut replaced, inserted)?;
+            }
             copied = found.end;
         }
         search.end(&mut self.budget);
@@ -31,35 +42,8 @@ impl Heap {
         self.finish(replaced).map(Value::Text)
     }
 
-    /// In Java's replacements, `$1` and `${name}` are groups, and a backslash escapes the next
-    /// character.
-    fn expand(&mut self, out: &mut String, search: &Search<'_>, by: &str) -> Outcome<()> {
-        self.pay(by.len() * 4)?;
-        let mut rest = by;
-        while let Some(at) = rest.find(['$', '\\']) {
-            self.append(out, &rest[..at])?;
-            let is_group = rest[at..].starts_with('$');
-            rest = &rest[at + 1..];
-            let (group, length) = if !is_group {
-                let length = rest.chars().next().map_or(0, char::len_utf8);
-                (Some(&rest[..length]), length)
-            } else if let Some(named) = rest.strip_prefix('{') {
-                let length = named.find('}').unwrap_or(named.len());
-                self.budget.pay_lookup(&named[..length], GROUPS_MAX)?;
-                (search.group_named(&named[..length]), (length + 2).min(rest.len()))
-            } else {
-                let length = usize::from(rest.starts_with(|c: char| c.is_ascii_digit()));
-                let number = rest[..length].parse().unwrap_or(usize::MAX);
-                (search.group(number), length)
-            };
-            self.append(out, group.unwrap_or_default())?;
-            rest = &rest[length..];
-        }
-        self.append(out, rest)
-    }
-
-    /// Splits like Java: the limit 0 drops empty strings at the end, and an empty match has no
-    /// empty string before it.
+    /// Splits like Java. An empty match at the beginning does not count. The limit 0 drops the
+    /// empty strings at the end, unless the text itself is empty.
     pub fn split(&mut self, text: &str, with: &Text, limit: i128) -> Outcome<Value> {
         let pattern = self.pattern(with, Extent::Anywhere)?;
         let parts_max = usize::try_from(limit).ok().filter(|max| *max > 0).unwrap_or(usize::MAX);
@@ -69,7 +53,7 @@ impl Heap {
         while parts.len() + 1 < parts_max
             && let Some(found) = search.next(&mut self.budget)?
         {
-            if found.end == 0 || (found.is_empty() && found.start == text.len()) {
+            if found.end == 0 {
                 continue;
             }
             self.budget.push(&mut parts, &text[from..found.start])?;
@@ -77,7 +61,7 @@ impl Heap {
         }
         search.end(&mut self.budget);
         self.budget.push(&mut parts, &text[from..])?;
-        while limit == 0 && parts.len() > 1 && parts.last().is_some_and(|part| part.is_empty()) {
+        while limit == 0 && !text.is_empty() && parts.last().is_some_and(|part| part.is_empty()) {
             parts.pop();
         }
         let mut items = self.items(parts.len())?;
@@ -86,5 +70,61 @@ impl Heap {
         }
         self.budget.release(parts.capacity() * size_of::<&str>());
         self.new_list(items)
+    }
+}
+
+/// Checks a constant pattern, and its replacement if that is constant too.
+///
+/// Returns the error with which each use of the pattern fails, or else a way in which its result
+/// can differ from Java's. The check takes its steps from the budget, and finds nothing once they
+/// are used up.
+#[cfg_attr(not(test), expect(dead_code))]
+pub(super) fn check_pattern(
+    text: &str,
+    replacement: Option<&str>,
+    budget: &mut Budget,
+) -> Outcome<Option<Difference>> {
+    let pattern = match budget.lend(|budget| Pattern::compile(text, Extent::Anywhere, budget)) {
+        Ok(pattern) => pattern,
+        Err(PatternError::Invalid(why)) => return Err(RenderFault::Pattern(why)),
+        Err(PatternError::OverBudget(_)) => return Ok(None),
+    };
+    let in_replacement = replacement.and_then(|by| Replacement::new(by, &pattern).difference());
+    Ok(in_replacement.or_else(|| pattern.difference().cloned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(pattern: &str, replacement: Option<&str>) -> Outcome<Option<Difference>> {
+        check_pattern(pattern, replacement, &mut { Budget::UNLIMITED })
+    }
+
+    #[test]
+    fn a_check_names_the_differences_from_java() {
+        for (pattern, replacement, expected) in [
+            (r"\d+\s\b", None, None),
+            (r"(?i)[a-z€]", None, None),
+            (r"(?U)\w+", None, None),
+            (r"(?-u)\w+", None, None),
+            ("(?iu)é", None, None),
+            ("(a)+(?:(b)c)?", Some(r"$1$2$10\$5"), None),
+            (r"\W", None, Some(Difference::UnicodeWords)),
+            ("(?i)é", None, Some(Difference::UnicodeCase)),
+            (r"\w[[:alpha:]]", None, Some(Difference::RustSyntax("[:alpha:]".into()))),
+            ("(a)", Some("<$5>"), Some(Difference::MissingGroup("$5".into()))),
+            ("(a)", Some("${b}"), Some(Difference::MissingGroup("${b}".into()))),
+            ("a", Some("5 $"), Some(Difference::MissingGroup("$".into()))),
+            ("(?:(a)b)*", Some("$1"), Some(Difference::RepeatedGroup("$1".into()))),
+        ] {
+            assert_eq!(check(pattern, replacement), Ok(expected), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn a_check_reports_a_pattern_that_fails() {
+        let why = "lookahead and lookbehind are not supported, after `a(?=`";
+        assert_eq!(check("a(?=b)", None), Err(RenderFault::Pattern(why.into())));
     }
 }

@@ -1,0 +1,288 @@
+//! Compiles the tree of a regular expression to instructions, by Thompson's construction.
+
+use regex_syntax::hir::ClassUnicode;
+
+use crate::budget::{Budget, OverBudget};
+use crate::pattern::keys::{END, KeySet, key_of};
+use crate::pattern::look::{LINE_BREAKS, Look};
+use crate::pattern::program::{Action, Branch, Instruction, Place, Program, Shortcut};
+use crate::pattern::tree::{Greed, Kind, Node, Quantifier};
+use crate::pattern::{Extent, PatternError, invalid};
+
+/// Maximum size of a pattern, after its repetitions are written out.
+const INSTRUCTIONS_MAX: usize = 20 * 1024;
+/// The same for the nodes of its tree, of which some need no instruction.
+const NODES_MAX: usize = 4 * INSTRUCTIONS_MAX;
+/// For a node or an instruction.
+const PART_STEPS: usize = 30;
+/// For finding the keys of one range of a class.
+const RANGE_STEPS: usize = 20;
+/// A branch with more choices gets a table.
+const CHOICES_WITHOUT_TABLE_MAX: usize = 12;
+
+struct Compiler<'a> {
+    program: Program,
+    /// The keys of each class.
+    class_keys: Vec<ClassKeys>,
+    nodes: usize,
+    /// The number of enclosing iterations that can be empty.
+    iteration_depth: usize,
+    /// The number of enclosing atomic groups.
+    atomic_depth: u8,
+    budget: &'a mut Budget,
+}
+
+#[derive(Clone, Copy)]
+struct ClassKeys {
+    possible: KeySet,
+    certain: KeySet,
+}
+
+type Compiled = Result<Place, PatternError>;
+
+/// Compiles a tree that has these classes, and this many capturing groups.
+pub(super) fn compile(
+    root: &Node,
+    classes: Vec<ClassUnicode>,
+    groups: usize,
+    extent: Extent,
+    budget: &mut Budget,
+) -> Result<Program, PatternError> {
+    budget.hold(classes.capacity() * size_of::<ClassUnicode>())?;
+    let mut class_keys = Vec::with_capacity(classes.len());
+    for class in &classes {
+        budget.pay(50 + class.ranges().len() * RANGE_STEPS)?;
+        let possible = KeySet::possible_in(class);
+        class_keys.push(ClassKeys { possible, certain: KeySet::certain_in(class) });
+    }
+
+    let mut program = Program { classes, groups: groups + 1, ..Program::default() };
+    let leading = &root.leading().kind;
+    program.is_anchored =
+        extent == Extent::WholeText || matches!(leading, Kind::Look(Look::TextStart));
+    if let Kind::Repetition(Quantifier { max: None, .. }, body) = leading
+        && let Kind::Class(class) = body.kind
+    {
+        program.leading_run = class_keys[class].certain;
+    }
+
+    let mut compiler =
+        Compiler { program, class_keys, nodes: 0, iteration_depth: 0, atomic_depth: 0, budget };
+    let mut end = compiler.add(Action::Match)?;
+    if extent == Extent::WholeText {
+        end = compiler.add(Action::Look { look: Look::TextEnd, next: end })?;
+    }
+    compiler.program.start = compiler.node(root, end)?;
+    while compiler.spread_first_keys()? {}
+    compiler.add_shortcuts()?;
+    Ok(compiler.program)
+}
+
+impl Compiler<'_> {
+    /// Compiles a node that continues at `next`, and returns its start. Recurses only as deep as
+    /// the parser allows.
+    fn node(&mut self, node: &Node, mut next: Place) -> Compiled {
+        self.nodes += 1;
+        self.pay_for_part()?;
+        match &node.kind {
+            Kind::Class(class) => self.add(Action::Read { class: *class as u16, next }),
+            Kind::Look(look) => self.add(Action::Look { look: *look, next }),
+            Kind::Sequence(parts) => {
+                for part in parts.iter().rev() {
+                    next = self.node(part, next)?;
+                }
+                Ok(next)
+            }
+            Kind::Alternatives(parts) => {
+                let mut choices = Vec::with_capacity(parts.len());
+                for part in parts {
+                    choices.push(self.node(part, next)?);
+                }
+                self.branch(choices.into())
+            }
+            Kind::Capture { number, body } => {
+                let slot = 2 * *number as u16;
+                next = self.add(Action::Save { slot: slot + 1, next })?;
+                next = self.node(body, next)?;
+                self.add(Action::Save { slot, next })
+            }
+            Kind::Atomic(body) => {
+                next = self.add(Action::EndAtomic { next })?;
+                self.atomic_depth += 1;
+                next = self.node(body, next)?;
+                self.atomic_depth -= 1;
+                self.add(Action::BeginAtomic { next })
+            }
+            Kind::Repetition(quantifier, body) => self.repetition(*quantifier, body, next),
+        }
+    }
+
+    fn repetition(&mut self, quantifier: Quantifier, body: &Node, end: Place) -> Compiled {
+        let Quantifier { min, max, greed } = quantifier;
+        let mut early_end = end;
+        if let (Greed::Possessive, Kind::Class(class)) = (greed, &body.kind) {
+            early_end = self.add(Action::NotBefore { class: *class as u16, next: end })?;
+        }
+        let more_or_end = |more| match greed {
+            Greed::Lazy => Box::from([early_end, more]),
+            Greed::Greedy | Greed::Possessive => Box::from([more, early_end]),
+        };
+
+        let mut next = end;
+        let mut required = min;
+        if let Some(max) = max {
+            for _ in min..max {
+                let more = self.iteration(body, next, end)?;
+                next = self.branch(more_or_end(more))?;
+            }
+        } else {
+            let again = self.branch(more_or_end(end))?;
+            let more = self.iteration(body, again, end)?;
+            if let Action::Branch(branch) = &mut self.instruction_mut(again).action {
+                branch.choices = more_or_end(more);
+            }
+            next = if min == 0 { again } else { more };
+            required = min.saturating_sub(1);
+        }
+        for _ in 0..required {
+            next = self.iteration(body, next, end)?;
+        }
+        Ok(next)
+    }
+
+    /// Compiles one iteration of a repetition that ends at `exit`.
+    fn iteration(&mut self, body: &Node, next: Place, exit: Place) -> Compiled {
+        if !body.can_be_empty || next == exit {
+            return self.node(body, next);
+        }
+        let next = self.add(Action::EndIteration { next, exit })?;
+        self.iteration_depth += 1;
+        let next = self.node(body, next)?;
+        self.iteration_depth -= 1;
+        self.add(Action::BeginIteration { next })
+    }
+
+    fn branch(&mut self, choices: Box<[Place]>) -> Compiled {
+        let first_mark = self.program.marks as u32;
+        let atomic_depth = self.atomic_depth;
+        self.program.marks += (1 + self.iteration_depth) * (1 + usize::from(atomic_depth));
+        self.budget.hold(16 + size_of_val(&*choices))?;
+        self.add(Action::Branch(Branch { choices, first_mark, atomic_depth, shortcut: None }))
+    }
+
+    fn add(&mut self, action: Action) -> Compiled {
+        self.pay_for_part()?;
+        let place = self.program.instructions.len() as Place;
+        let instruction = Instruction { action, first: KeySet::default() };
+        self.budget.push(&mut self.program.instructions, instruction)?;
+        Ok(place)
+    }
+
+    fn pay_for_part(&mut self) -> Result<(), PatternError> {
+        if self.nodes > NODES_MAX || self.program.instructions.len() >= INSTRUCTIONS_MAX {
+            return Err(invalid("too large: reduce the counts of its repetitions"));
+        }
+        Ok(self.budget.pay(PART_STEPS)?)
+    }
+
+    /// Updates the first keys of all instructions, and returns whether any have changed. Only loops
+    /// lead to later instructions, so a few rounds are enough.
+    fn spread_first_keys(&mut self) -> Result<bool, OverBudget> {
+        self.budget.pay((self.nodes + self.program.instructions.len()) * 8)?;
+        let mut has_changed = false;
+        for instruction in 0..self.program.instructions.len() {
+            let first = self.first_keys(&self.program.instructions[instruction].action);
+            has_changed |= self.program.instructions[instruction].first != first;
+            self.program.instructions[instruction].first = first;
+        }
+        Ok(has_changed)
+    }
+
+    fn first_keys(&self, action: &Action) -> KeySet {
+        match action {
+            Action::Read { class, .. } => self.class_keys[usize::from(*class)].possible,
+            Action::NotBefore { class, next } => {
+                self.first_at(*next).without(self.class_keys[usize::from(*class)].certain)
+            }
+            Action::Look { look: Look::TextEnd, next } => {
+                self.first_at(*next).intersection(KeySet::of([END]))
+            }
+            Action::Look { look: Look::LineEnd(_) | Look::LastLineEnd(_), next } => {
+                let line_ends = KeySet::of(LINE_BREAKS.map(key_of)).union(KeySet::of([END]));
+                self.first_at(*next).intersection(line_ends)
+            }
+            Action::Look { next, .. }
+            | Action::Save { next, .. }
+            | Action::BeginIteration { next }
+            | Action::BeginAtomic { next } => self.first_at(*next),
+            Action::EndIteration { next, exit } => self.first_at(*next).union(self.first_at(*exit)),
+            Action::Branch(branch) => {
+                let firsts = branch.choices.iter().map(|choice| self.first_at(*choice));
+                firsts.fold(KeySet::default(), KeySet::union)
+            }
+            // What follows an atomic group must not influence the choices in it.
+            Action::EndAtomic { .. } | Action::Match => KeySet::ALL,
+        }
+    }
+
+    fn add_shortcuts(&mut self) -> Result<(), OverBudget> {
+        for place in 0..self.program.instructions.len() as Place {
+            let Action::Branch(branch) = &self.instruction(place).action else { continue };
+            let shortcut = match *branch.choices {
+                [left, right] => self.run(place, left, right).or(self.run(place, right, left)),
+                _ if branch.choices.len() > CHOICES_WITHOUT_TABLE_MAX => {
+                    Some(self.table(&branch.choices.clone())?)
+                }
+                _ => None,
+            };
+            if let Some(shortcut) = shortcut
+                && let Action::Branch(branch) = &mut self.instruction_mut(place).action
+            {
+                branch.shortcut = Some(Box::new(shortcut));
+                self.budget.pay(PART_STEPS)?;
+                self.budget.hold(16 + size_of::<Shortcut>())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The shortcut for a branch whose choice `more` reads a character and returns to the branch.
+    fn run(&self, branch: Place, more: Place, other: Place) -> Option<Shortcut> {
+        match self.instruction(more).action {
+            Action::Read { class, next } if next == branch => {
+                let certain = self.class_keys[usize::from(class)].certain;
+                Some(Shortcut::Run(certain.without(self.first_at(other))))
+            }
+            _ => None,
+        }
+    }
+
+    fn table(&mut self, choices: &[Place]) -> Result<Shortcut, OverBudget> {
+        self.budget.pay(256 * (4 + 2 * choices.len()))?;
+        let mut ranges = Vec::with_capacity(256);
+        let mut places = Vec::new();
+        for key in 0..=u8::MAX {
+            let start = places.len() as u32;
+            for choice in choices {
+                if self.instruction(*choice).first.contains(key) {
+                    self.budget.push(&mut places, *choice)?;
+                }
+            }
+            ranges.push(start..places.len() as u32);
+        }
+        self.budget.hold(size_of_val(&*ranges))?;
+        Ok(Shortcut::Table { ranges: ranges.into(), places: places.into() })
+    }
+
+    fn first_at(&self, place: Place) -> KeySet {
+        self.instruction(place).first
+    }
+
+    fn instruction(&self, place: Place) -> &Instruction {
+        &self.program.instructions[usize::from(place)]
+    }
+
+    fn instruction_mut(&mut self, place: Place) -> &mut Instruction {
+        &mut self.program.instructions[usize::from(place)]
+    }
+}

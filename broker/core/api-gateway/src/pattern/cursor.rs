@@ -1,0 +1,152 @@
+//! Reads the text of a pattern, and applies `\Q…\E` and the flag `(?x)`.
+
+use crate::pattern::look::{Alphabet, LINE_BREAKS, Lines};
+use crate::pattern::{PatternError, invalid};
+
+/// Stands for a character between `\Q` and `\E`. Like that character, it has no special meaning.
+const QUOTED: char = char::REPLACEMENT_CHARACTER;
+
+/// A position in a pattern, and the flags that apply there.
+pub(super) struct Cursor {
+    symbols: Vec<Symbol>,
+    /// The index of the next symbol.
+    pub at: usize,
+    pub flags: Flags,
+}
+
+#[derive(Clone, Copy)]
+struct Symbol {
+    character: char,
+    is_quoted: bool,
+}
+
+/// The flags that a pattern can set, as in `(?i)`.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Flags {
+    /// `i`
+    pub ignores_case: bool,
+    /// `m`
+    pub is_multiline: bool,
+    /// `s`
+    pub dot_matches_all: bool,
+    /// `x`
+    pub allows_comments: bool,
+    /// `d`
+    pub has_unix_lines: bool,
+    /// `u`, if the pattern has set or cleared it. `U` changes it too.
+    pub has_unicode_case: Option<bool>,
+    /// `U`
+    pub has_unicode_classes: bool,
+}
+
+impl Cursor {
+    pub fn new(text: &str) -> Cursor {
+        let mut symbols = Vec::with_capacity(text.len());
+        let mut is_quoted = false;
+        let mut characters = text.chars().peekable();
+        while let Some(character) = characters.next() {
+            let switch = if is_quoted { 'E' } else { 'Q' };
+            if character == '\\' && characters.next_if_eq(&switch).is_some() {
+                is_quoted = !is_quoted;
+                continue;
+            }
+            symbols.push(Symbol { character, is_quoted });
+            if character == '\\' && !is_quoted {
+                symbols.extend(characters.next().map(|character| Symbol { character, is_quoted }));
+            }
+        }
+        Cursor { symbols, at: 0, flags: Flags::default() }
+    }
+
+    /// The next character that is not part of a comment. It is [`QUOTED`] if it is quoted.
+    pub fn peek(&mut self) -> Option<char> {
+        let mut is_in_comment = false;
+        while self.flags.allows_comments
+            && let Some(character) = self.ahead(0)
+        {
+            if character == '#' {
+                is_in_comment = true;
+            } else if character == '\n'
+                || (!self.flags.has_unix_lines && LINE_BREAKS.contains(&character))
+            {
+                is_in_comment = false;
+            }
+            if !is_in_comment && !matches!(character, ' ' | '\t'..='\r') {
+                break;
+            }
+            self.at += 1;
+        }
+        self.ahead(0)
+    }
+
+    /// The character that many symbols ahead, even if it is a space or part of a comment.
+    pub fn ahead(&self, distance: usize) -> Option<char> {
+        let symbol = self.symbols.get(self.at + distance)?;
+        Some(if symbol.is_quoted { QUOTED } else { symbol.character })
+    }
+
+    /// Reads the next character as it is written, even if it is a space or quoted.
+    pub fn read(&mut self) -> Result<char, PatternError> {
+        let Some(symbol) = self.symbols.get(self.at) else {
+            return Err(self.error("the pattern ends too early"));
+        };
+        self.at += 1;
+        Ok(symbol.character)
+    }
+
+    /// Reads the token if it is next.
+    pub fn take(&mut self, token: &str) -> bool {
+        self.peek();
+        let is_next = token.chars().enumerate().all(|(at, wanted)| self.ahead(at) == Some(wanted));
+        if is_next {
+            self.at += token.len();
+        }
+        is_next
+    }
+
+    /// Reads the text before the next `end`, and `end` itself.
+    pub fn until(&mut self, end: char) -> Result<String, PatternError> {
+        let mut text = String::new();
+        while let Some(character) = self.peek() {
+            self.at += 1;
+            if character == end {
+                return Ok(text);
+            }
+            text.push(character);
+        }
+        Err(self.error(&format!("`{end}` is missing")))
+    }
+
+    /// Reads a digit in this radix if one is next.
+    pub fn digit(&mut self, radix: u32) -> Option<u32> {
+        let digit = self.peek()?.to_digit(radix)?;
+        self.at += 1;
+        Some(digit)
+    }
+
+    /// The text from an earlier position up to this one.
+    pub fn since(&self, start: usize) -> Box<str> {
+        self.symbols[start..self.at].iter().map(|symbol| symbol.character).collect()
+    }
+
+    /// An error that quotes the last few characters that were read.
+    pub fn error(&self, why: &str) -> PatternError {
+        invalid(format_args!("{why}, after `{}`", self.since(self.at.saturating_sub(20))))
+    }
+}
+
+impl Flags {
+    pub fn lines(self) -> Lines {
+        if self.has_unix_lines { Lines::Unix } else { Lines::Any }
+    }
+
+    /// The alphabet of `\w`, `\d`, `\s` and `\b`. Unlike in Java, it is Unicode by default.
+    pub fn class_alphabet(self) -> Alphabet {
+        if self.has_unicode_classes { Alphabet::Unicode } else { self.case_alphabet() }
+    }
+
+    /// The alphabet of `(?i)`. Unlike in Java, it is Unicode by default.
+    pub fn case_alphabet(self) -> Alphabet {
+        if self.has_unicode_case == Some(false) { Alphabet::Ascii } else { Alphabet::Unicode }
+    }
+}

@@ -1,0 +1,357 @@
+//! Parses a pattern in Java's syntax: its groups, alternatives and repetitions.
+//!
+//! The parser also accepts what only Rust's crate `regex` allows, because released templates may
+//! use it. It notes such syntax as a [`Difference`].
+
+use regex_syntax::hir::ClassUnicode;
+
+use crate::budget::Budget;
+use crate::pattern::cursor::Cursor;
+use crate::pattern::look::{Boundary, LINE_BREAKS, Look};
+use crate::pattern::tree::{Choices, Greed, GroupTable, Kind, Node, Quantifier, Tree};
+use crate::pattern::{Difference, PatternError, sets};
+
+const STEPS_PER_BYTE: usize = 400;
+/// Maximum nesting of groups and classes.
+const NESTED_MAX: usize = 32;
+/// Maximum height of the tree. One group can add several levels.
+const HEIGHT_MAX: usize = 7 * NESTED_MAX;
+
+pub(super) type Parsed<T> = Result<T, PatternError>;
+
+pub(super) struct Parser<'a> {
+    pub cursor: Cursor,
+    pub budget: &'a mut Budget,
+    /// Whether `[A-[]` is a range, as in Rust. In Java, the second bracket opens another class.
+    pub bracket_ends_ranges: bool,
+    classes: Vec<ClassUnicode>,
+    groups: GroupTable,
+    difference: Option<Difference>,
+    depth: usize,
+}
+
+pub(super) fn parse(text: &str, budget: &mut Budget) -> Parsed<Tree> {
+    let parsed = Parser::new(text, budget)?.pattern();
+    if !matches!(parsed, Err(PatternError::Invalid(_))) || !text.contains("-[") {
+        return parsed;
+    }
+    Parser { bracket_ends_ranges: true, ..Parser::new(text, budget)? }.pattern()
+}
+
+impl<'a> Parser<'a> {
+    fn new(text: &str, budget: &'a mut Budget) -> Parsed<Parser<'a>> {
+        budget.pay(text.len() * STEPS_PER_BYTE)?;
+        Ok(Parser {
+            cursor: Cursor::new(text),
+            budget,
+            bracket_ends_ranges: false,
+            classes: Vec::new(),
+            groups: GroupTable::default(),
+            difference: None,
+            depth: 0,
+        })
+    }
+
+    /// Notes a difference from Java. Rust's syntax takes precedence over the others.
+    pub fn note(&mut self, difference: Difference) {
+        if !matches!(self.difference, Some(Difference::RustSyntax(_))) {
+            self.difference = Some(difference);
+        }
+    }
+
+    /// Notes that the text from `start` up to the cursor is Rust's syntax.
+    pub fn note_rust_syntax(&mut self, start: usize) {
+        self.note(Difference::RustSyntax(self.cursor.since(start)));
+    }
+
+    /// Runs `parse` for the content of a group or class.
+    pub fn nested<T>(&mut self, parse: impl FnOnce(&mut Self) -> Parsed<T>) -> Parsed<T> {
+        if self.depth == NESTED_MAX {
+            return Err(self.cursor.error("nested too deeply"));
+        }
+        self.depth += 1;
+        let parsed = parse(self);
+        self.depth -= 1;
+        parsed
+    }
+
+    fn pattern(mut self) -> Parsed<Tree> {
+        let root = self.alternatives()?;
+        if self.cursor.take(")") {
+            return Err(self.cursor.error("`)` without `(`"));
+        }
+        Ok(Tree { root, classes: self.classes, groups: self.groups, difference: self.difference })
+    }
+
+    fn alternatives(&mut self) -> Parsed<Node> {
+        let mut parts = vec![self.sequence()?];
+        while self.cursor.take("|") {
+            parts.push(self.sequence()?);
+        }
+        if parts.len() == 1 {
+            return Ok(parts.remove(0));
+        }
+        if !parts.iter().all(|part| matches!(part.kind, Kind::Class(_))) {
+            return Ok(Node::new(Kind::Alternatives(parts)));
+        }
+        // One class is smaller and faster than a choice between single characters.
+        let mut union = ClassUnicode::empty();
+        for part in parts {
+            if let Kind::Class(class) = part.kind {
+                sets::add(&mut union, &self.classes[class], self.budget)?;
+            }
+        }
+        Ok(Node { choices: Choices::Elsewhere, ..self.class_node(union)? })
+    }
+
+    fn sequence(&mut self) -> Parsed<Node> {
+        let mut parts = Vec::new();
+        while let Some(next) = self.cursor.peek()
+            && !matches!(next, '|' | ')')
+        {
+            let groups_before = self.groups.is_inside_repetition.len();
+            let atom = if self.cursor.take("(") { self.group()? } else { Some(self.atom()?) };
+            let Some(mut part) = atom else { continue };
+            let start = self.cursor.at;
+            let mut is_repeated = false;
+            while let Some(quantifier) = self.quantifier()? {
+                if is_repeated {
+                    self.note_rust_syntax(start);
+                }
+                is_repeated = true;
+                if quantifier.max != Some(1) || quantifier.greed == Greed::Possessive {
+                    let own_groups = usize::from(matches!(part.kind, Kind::Capture { .. }));
+                    self.groups.is_inside_repetition[groups_before + own_groups..].fill(true);
+                }
+                let is_optional_group =
+                    next == '(' && (quantifier.min, quantifier.max) == (0, Some(1));
+                if part.choices == Choices::InLineBreaks && !is_optional_group {
+                    // Java does not split `\r\n` again in a repetition that has no other choices.
+                    part = part.atomic();
+                }
+                part = repeat(part, quantifier);
+                if part.height > HEIGHT_MAX {
+                    return Err(self.cursor.error("nested too deeply"));
+                }
+            }
+            parts.push(part);
+        }
+        Ok(if parts.len() == 1 { parts.remove(0) } else { Node::new(Kind::Sequence(parts)) })
+    }
+
+    /// Reads a group after its `(`. Returns None if it only sets flags, as `(?i)` does.
+    fn group(&mut self) -> Parsed<Option<Node>> {
+        let start = self.cursor.at - 1;
+        let outer_flags = self.cursor.flags;
+        let groups_before = self.groups.is_inside_repetition.len();
+        if ["?=", "?!", "?<=", "?<!"].iter().any(|opening| self.cursor.take(opening)) {
+            return Err(self.cursor.error("lookahead and lookbehind are not supported"));
+        }
+        let group = if self.cursor.take("?>") {
+            let body = self.nested(Parser::alternatives)?;
+            self.groups.is_inside_repetition[groups_before..].fill(true);
+            body.atomic()
+        } else if self.cursor.take("?<") || self.cursor.take("?P<") {
+            self.group_name(start)?;
+            self.capture()?
+        } else if self.cursor.take("?") {
+            self.flags(start)?;
+            if self.cursor.read()? == ')' {
+                return Ok(None);
+            }
+            let body = self.nested(Parser::alternatives)?;
+            // The sequence keeps a quantifier from taking an inner group for its own.
+            if matches!(body.kind, Kind::Capture { .. }) {
+                Node::new(Kind::Sequence(vec![body]))
+            } else {
+                body
+            }
+        } else {
+            self.capture()?
+        };
+        if !self.cursor.take(")") {
+            return Err(self.cursor.error("`(` without `)`"));
+        }
+        self.cursor.flags = outer_flags;
+        Ok(Some(group))
+    }
+
+    fn capture(&mut self) -> Parsed<Node> {
+        self.groups.is_inside_repetition.push(false);
+        let number = self.groups.is_inside_repetition.len();
+        let body = Box::new(self.nested(Parser::alternatives)?);
+        Ok(Node::new(Kind::Capture { number, body }))
+    }
+
+    /// Reads the name of the group that begins at `start`.
+    fn group_name(&mut self, start: usize) -> Parsed<()> {
+        let is_rust_opening = self.cursor.since(start).contains('P');
+        let name = self.cursor.until('>')?;
+        let is_valid = name.starts_with(|first: char| first.is_alphabetic() || first == '_')
+            && name.chars().all(|next| next.is_alphanumeric() || "_.[]".contains(next));
+        if !is_valid {
+            return Err(self.cursor.error("a group's name must consist of letters and digits"));
+        }
+        if is_rust_opening || !name.chars().all(|next| next.is_ascii_alphanumeric()) {
+            self.note_rust_syntax(start);
+        }
+        let number = self.groups.is_inside_repetition.len() + 1;
+        if self.groups.numbers_by_name.insert(name.into(), number).is_some() {
+            return Err(self.cursor.error("two groups have the same name"));
+        }
+        Ok(())
+    }
+
+    /// Reads flags up to the next `:` or `)`.
+    fn flags(&mut self, start: usize) -> Parsed<()> {
+        let mut is_set = true;
+        while !matches!(self.cursor.peek(), Some(':' | ')')) {
+            let letter = self.cursor.read()?;
+            let flags = &mut self.cursor.flags;
+            match letter {
+                '-' if is_set => is_set = false,
+                'i' => flags.ignores_case = is_set,
+                'm' => flags.is_multiline = is_set,
+                's' => flags.dot_matches_all = is_set,
+                'x' => flags.allows_comments = is_set,
+                'd' => flags.has_unix_lines = is_set,
+                'u' => flags.has_unicode_case = Some(is_set),
+                'U' => {
+                    flags.has_unicode_classes = is_set;
+                    flags.has_unicode_case = Some(is_set);
+                }
+                // In Rust, this flag makes `\r\n` a line break, which it is here in any case.
+                'R' => self.note_rust_syntax(start),
+                _ => return Err(self.cursor.error("unknown flag")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a character, a class or an assertion.
+    fn atom(&mut self) -> Parsed<Node> {
+        if let Some(look) = self.look() {
+            return Ok(Node::new(Kind::Look(look)));
+        }
+        if self.cursor.take(r"\R") {
+            return self.line_break();
+        }
+        if ["*", "+", "?", "{"].iter().any(|quantifier| self.cursor.take(quantifier)) {
+            return Err(self
+                .cursor
+                .error("nothing to repeat: put a backslash before the character"));
+        }
+        let flags = self.cursor.flags;
+        let set = if self.cursor.take(".") {
+            let mut set = if flags.dot_matches_all {
+                ClassUnicode::empty()
+            } else if flags.has_unix_lines {
+                sets::of_characters(['\n'])
+            } else {
+                sets::of_characters(LINE_BREAKS)
+            };
+            sets::negate(&mut set, self.budget)?;
+            set
+        } else {
+            self.class()?
+        };
+        self.class_node(set)
+    }
+
+    /// Reads an assertion if one is next.
+    fn look(&mut self) -> Option<Look> {
+        if !matches!(self.cursor.peek(), Some('^' | '$' | '\\')) {
+            return None;
+        }
+        let start = self.cursor.at;
+        let flags = self.cursor.flags;
+        let lines = flags.lines();
+        let word = |boundary| Look::Word(boundary, flags.class_alphabet());
+        let looks = [
+            ("^", if flags.is_multiline { Look::LineStart(lines) } else { Look::TextStart }),
+            ("$", if flags.is_multiline { Look::LineEnd(lines) } else { Look::LastLineEnd(lines) }),
+            (r"\A", Look::TextStart),
+            (r"\Z", Look::LastLineEnd(lines)),
+            (r"\z", Look::TextEnd),
+            (r"\b{start}", word(Boundary::Start)),
+            (r"\b{end}", word(Boundary::End)),
+            (r"\b{start-half}", word(Boundary::NoWordBefore)),
+            (r"\b{end-half}", word(Boundary::NoWordAfter)),
+            (r"\b", word(Boundary::StartOrEnd)),
+            (r"\B", word(Boundary::Neither)),
+        ];
+        let (token, look) = looks.into_iter().find(|(token, _)| self.cursor.take(token))?;
+        if token.ends_with('}') {
+            self.note_rust_syntax(start);
+        }
+        Some(look)
+    }
+
+    /// The node for `\R`.
+    fn line_break(&mut self) -> Parsed<Node> {
+        let carriage_return = self.class_node(sets::of_characters(['\r']))?;
+        let line_feed = self.class_node(sets::of_characters(['\n']))?;
+        let pair = Node::new(Kind::Sequence(vec![carriage_return, line_feed]));
+        let single = self.class_node(sets::vertical_spaces())?;
+        let node = Node::new(Kind::Alternatives(vec![pair, single]));
+        Ok(Node { choices: Choices::InLineBreaks, ..node })
+    }
+
+    fn class_node(&mut self, set: ClassUnicode) -> Parsed<Node> {
+        // The set can have room for twice its ranges.
+        self.budget.hold(2 * size_of_val(set.ranges()))?;
+        self.classes.push(set);
+        Ok(Node::new(Kind::Class(self.classes.len() - 1)))
+    }
+
+    /// Reads a quantifier if one is next.
+    fn quantifier(&mut self) -> Parsed<Option<Quantifier>> {
+        let Some(symbol @ ('*' | '+' | '?' | '{')) = self.cursor.peek() else { return Ok(None) };
+        self.cursor.at += 1;
+        let (min, max) = match symbol {
+            '*' => (0, None),
+            '+' => (1, None),
+            '?' => (0, Some(1)),
+            _ => self.counts()?,
+        };
+        let greed = if self.cursor.take("?") {
+            Greed::Lazy
+        } else if self.cursor.take("+") {
+            Greed::Possessive
+        } else {
+            Greed::Greedy
+        };
+        Ok(Some(Quantifier { min, max, greed }))
+    }
+
+    /// Reads the rest of `{n}`, `{n,}` or `{n,m}`.
+    fn counts(&mut self) -> Parsed<(u32, Option<u32>)> {
+        let start = self.cursor.at - 1;
+        let text = self.cursor.until('}')?;
+        if text.contains(char::is_whitespace) {
+            self.note_rust_syntax(start);
+        }
+        let count = |digits: &str| match digits.trim().parse::<u32>() {
+            Ok(count) if !digits.contains('+') => Ok(count),
+            _ => Err(self.cursor.error("braces must contain counts, as in `{2,5}`")),
+        };
+        let (min, max) = match text.split_once(',') {
+            None => (count(&text)?, Some(count(&text)?)),
+            Some((min, "")) => (count(min)?, None),
+            Some((min, max)) => (count(min)?, Some(count(max)?)),
+        };
+        if max.is_some_and(|max| max < min) {
+            return Err(self.cursor.error("the first count is greater than the second"));
+        }
+        Ok((min, max))
+    }
+}
+
+fn repeat(body: Node, quantifier: Quantifier) -> Node {
+    if quantifier.greed != Greed::Possessive || matches!(body.kind, Kind::Class(_)) {
+        return Node::new(Kind::Repetition(quantifier, Box::new(body)));
+    }
+    // Java does not change an earlier iteration even if a required one then fails.
+    let body = if quantifier.min > 1 { body.atomic() } else { body };
+    repeat(body, Quantifier { greed: Greed::Greedy, ..quantifier }).atomic()
+}

@@ -1,0 +1,340 @@
+//! Parses the parts of a pattern that match one character: literals, escapes and classes.
+
+use regex_syntax::hir::ClassUnicode;
+
+use crate::pattern::look::Alphabet;
+use crate::pattern::parse::{Parsed, Parser};
+use crate::pattern::sets::Property;
+use crate::pattern::{Difference, sets};
+
+/// The names that Rust allows in `[[:name:]]`.
+const RUST_CLASS_NAMES: [&str; 14] = [
+    "alnum", "alpha", "ascii", "blank", "cntrl", "digit", "graph", "lower", "print", "punct",
+    "space", "upper", "word", "xdigit",
+];
+
+impl Parser<'_> {
+    /// Reads a literal, an escape or a class in brackets.
+    pub fn class(&mut self) -> Parsed<ClassUnicode> {
+        if self.cursor.take("[") {
+            return self.nested(Parser::brackets);
+        }
+        if let Some(set) = self.named_class()? {
+            return Ok(set);
+        }
+        let code_point = self.code_point()?;
+        self.with_other_cases(sets::of_code_points(code_point, code_point))
+    }
+
+    /// Reads a class after its `[`.
+    fn brackets(&mut self) -> Parsed<ClassUnicode> {
+        let is_negated = self.cursor.ahead(0) == Some('^') && self.cursor.take("^");
+        let mut set = self.class_content()?;
+        self.cursor.take("]");
+        if is_negated {
+            sets::negate(&mut set, self.budget)?;
+        }
+        Ok(set)
+    }
+
+    /// Reads items and operators up to the `]` of a class. A `]` at the beginning is an item.
+    fn class_content(&mut self) -> Parsed<ClassUnicode> {
+        let mut content: Option<ClassUnicode> = None;
+        loop {
+            if self.cursor.take("&&") {
+                let operand = self.nested(Parser::intersection_operand)?;
+                if let (Some(set), Some(operand)) = (&mut content, &operand) {
+                    sets::pay_for_operation(set, operand, self.budget)?;
+                    set.intersect(operand);
+                }
+                content = content.or(operand).or_else(|| Some(ClassUnicode::empty()));
+                continue;
+            }
+            let Some(set) = &mut content else {
+                content = Some(self.class_item()?);
+                continue;
+            };
+            if self.cursor.peek() == Some(']') {
+                return Ok(content.unwrap_or_else(ClassUnicode::empty));
+            }
+            if self.is_at_rust_operator() {
+                self.rust_operation(set)?;
+            } else {
+                let item = self.class_item()?;
+                sets::add(set, &item, self.budget)?;
+            }
+        }
+    }
+
+    /// Reads what follows `&&`. None if nothing does.
+    fn intersection_operand(&mut self) -> Parsed<Option<ClassUnicode>> {
+        let mut operand = None;
+        loop {
+            let is_at_rust_operator = self.is_at_rust_operator();
+            let more = match self.cursor.peek() {
+                Some(']' | '&') => return Ok(operand),
+                _ if is_at_rust_operator => return Ok(operand),
+                Some('[') => self.class_item()?,
+                _ => self.class_content()?,
+            };
+            sets::add(operand.get_or_insert_with(ClassUnicode::empty), &more, self.budget)?;
+        }
+    }
+
+    /// Whether `--` or `~~` is next, and an operand follows.
+    fn is_at_rust_operator(&mut self) -> bool {
+        let next = self.cursor.peek();
+        matches!(next, Some('-' | '~'))
+            && self.cursor.ahead(1) == next
+            && self.cursor.ahead(2) != Some(']')
+    }
+
+    /// Reads `--` or `~~` and its operand, and applies them to the set.
+    fn rust_operation(&mut self, set: &mut ClassUnicode) -> Parsed<()> {
+        let is_difference = self.cursor.peek() == Some('-');
+        self.cursor.at += 2;
+        self.note_rust_syntax(self.cursor.at - 2);
+        let mut operand = ClassUnicode::empty();
+        while self.cursor.peek() != Some(']')
+            && (self.cursor.ahead(0), self.cursor.ahead(1)) != (Some('&'), Some('&'))
+            && !self.is_at_rust_operator()
+        {
+            let item = self.class_item()?;
+            sets::add(&mut operand, &item, self.budget)?;
+        }
+        // A symmetric difference takes three operations.
+        for _ in 0..3 {
+            sets::pay_for_operation(set, &operand, self.budget)?;
+        }
+        if is_difference {
+            set.difference(&operand);
+        } else {
+            set.symmetric_difference(&operand);
+        }
+        Ok(())
+    }
+
+    /// Reads a character, a range or a class inside brackets.
+    fn class_item(&mut self) -> Parsed<ClassUnicode> {
+        match self.cursor.peek() {
+            None => return Err(self.cursor.error("`[` without `]`")),
+            Some('[') => {
+                return match self.rust_named_class()? {
+                    Some(set) => Ok(set),
+                    None => self.class(),
+                };
+            }
+            Some(_) => {}
+        }
+        // Where a range begins, `\v` is one character.
+        let is_vertical_tab =
+            self.cursor.ahead(1) == Some('v') && self.cursor.ahead(2) == Some('-');
+        if !is_vertical_tab && let Some(set) = self.named_class()? {
+            return Ok(set);
+        }
+        let start = self.cursor.at;
+        let low = self.code_point()?;
+        let high = self.range_end(start, low)?.unwrap_or(low);
+        self.with_other_cases(sets::of_code_points(low, high))
+    }
+
+    /// Reads the rest of a range, if one follows the character `low` that began at `start`.
+    fn range_end(&mut self, start: usize, low: u32) -> Parsed<Option<u32>> {
+        if self.cursor.peek() != Some('-') || self.is_at_rust_operator() {
+            return Ok(None);
+        }
+        let hyphen = self.cursor.at;
+        self.cursor.at += 1;
+        let next = self.cursor.peek();
+        if matches!(next, None | Some(']')) || (next == Some('[') && !self.bracket_ends_ranges) {
+            self.cursor.at = hyphen;
+            return Ok(None);
+        }
+        let high = self.code_point()?;
+        if next == Some('[') || high < low {
+            self.note_rust_syntax(start);
+        }
+        if high >= low {
+            return Ok(Some(high));
+        }
+        // Rust sees no range in `[a--]`, `[--!]` and `[]-!]`.
+        if next == Some('-') || low == '-' as u32 || low == ']' as u32 {
+            self.cursor.at = hyphen;
+            return Ok(None);
+        }
+        Err(self.cursor.error("the range ends before it begins"))
+    }
+
+    /// Reads a class such as `[:alpha:]` if one is next.
+    fn rust_named_class(&mut self) -> Parsed<Option<ClassUnicode>> {
+        let start = self.cursor.at;
+        if self.cursor.take("[:") {
+            let is_negated = self.cursor.take("^");
+            let name = RUST_CLASS_NAMES.into_iter().find(|name| self.cursor.take(name));
+            if let Some(name) = name
+                && self.cursor.take(":]")
+            {
+                self.note_rust_syntax(start);
+                let set = self.defined_as(&format!("[[:{name}:]]"))?;
+                let mut set = self.with_other_cases(set)?;
+                if is_negated {
+                    sets::negate(&mut set, self.budget)?;
+                }
+                return Ok(Some(set));
+            }
+        }
+        self.cursor.at = start;
+        Ok(None)
+    }
+
+    /// Reads an escape for a class, such as `\d` or `\p{L}`, if one is next.
+    fn named_class(&mut self) -> Parsed<Option<ClassUnicode>> {
+        if self.cursor.peek() != Some('\\') {
+            return Ok(None);
+        }
+        let Some(letter) = self.cursor.ahead(1).filter(|next| "dDsSwWhHvVpP".contains(*next))
+        else {
+            return Ok(None);
+        };
+        self.cursor.at += 2;
+        let flags = self.cursor.flags;
+        let mut set = match (letter.to_ascii_lowercase(), flags.class_alphabet()) {
+            ('d', Alphabet::Ascii) => self.defined_as("[0-9]")?,
+            ('s', Alphabet::Ascii) => self.defined_as("[[:space:]]")?,
+            ('w', Alphabet::Ascii) => self.defined_as("[[:word:]]")?,
+            ('d', Alphabet::Unicode) => self.defined_as(r"\d")?,
+            ('s', Alphabet::Unicode) => self.defined_as(r"\s")?,
+            ('w', Alphabet::Unicode) => {
+                if !flags.has_unicode_classes {
+                    self.note(Difference::UnicodeWords);
+                }
+                self.defined_as(r"\w")?
+            }
+            ('h', _) => sets::horizontal_spaces(),
+            ('v', _) => sets::vertical_spaces(),
+            _ => self.property()?,
+        };
+        if letter.is_ascii_uppercase() {
+            sets::negate(&mut set, self.budget)?;
+        }
+        Ok(Some(set))
+    }
+
+    /// Reads the name after `\p` or `\P`.
+    fn property(&mut self) -> Parsed<ClassUnicode> {
+        let start = self.cursor.at - 2;
+        let name = if self.cursor.take("{") {
+            self.cursor.until('}')?
+        } else {
+            self.cursor.read()?.into()
+        };
+        let property = Property::named(&name, self.cursor.flags);
+        let set = self.defined_as(&property.definition)?;
+        if property.is_in_java {
+            return Ok(set);
+        }
+        self.note_rust_syntax(start);
+        self.with_other_cases(set)
+    }
+
+    fn defined_as(&mut self, definition: &str) -> Parsed<ClassUnicode> {
+        let set = sets::defined_as(definition, self.budget)?;
+        set.ok_or_else(|| self.cursor.error("unknown or unsupported property"))
+    }
+
+    /// Applies the flag `(?i)` to a set.
+    fn with_other_cases(&mut self, mut set: ClassUnicode) -> Parsed<ClassUnicode> {
+        let flags = self.cursor.flags;
+        if flags.ignores_case {
+            let original = set.clone();
+            sets::add_other_cases(&mut set, flags.case_alphabet(), self.budget)?;
+            if flags.has_unicode_case.is_none() && !original.is_ascii() && set != original {
+                self.note(Difference::UnicodeCase);
+            }
+        }
+        Ok(set)
+    }
+
+    /// Reads one character, which may be escaped. The result can be a surrogate.
+    fn code_point(&mut self) -> Parsed<u32> {
+        if !self.cursor.take("\\") {
+            return Ok(self.cursor.read()?.into());
+        }
+        Ok(match self.cursor.read()? {
+            'a' => 0x07,
+            't' => 0x09,
+            'n' => 0x0A,
+            'v' => 0x0B,
+            'f' => 0x0C,
+            'r' => 0x0D,
+            'e' => 0x1B,
+            'c' if self.cursor.peek().is_some_and(|next| next.is_ascii()) => {
+                u32::from(self.cursor.read()?) ^ 0x40
+            }
+            '0' => self.octal()?,
+            'x' => self.hexadecimal(2)?,
+            'u' => self.utf16()?,
+            'U' => {
+                self.note_rust_syntax(self.cursor.at - 2);
+                self.hexadecimal(8)?
+            }
+            '1'..='9' | 'k' => return Err(self.cursor.error("backreferences are not supported")),
+            'a'..='z' | 'A'..='Z' => {
+                return Err(self.cursor.error("unknown or unsupported escape"));
+            }
+            other => other.into(),
+        })
+    }
+
+    /// Reads up to three octal digits, as long as their value fits in a byte.
+    fn octal(&mut self) -> Parsed<u32> {
+        let first = self.cursor.digit(8);
+        let mut value = first.ok_or_else(|| self.cursor.error("expected an octal digit"))?;
+        for _ in 0..2 {
+            if value < 0o40
+                && let Some(digit) = self.cursor.digit(8)
+            {
+                value = value * 8 + digit;
+            }
+        }
+        Ok(value)
+    }
+
+    /// Reads the digits after `\u`, and a second escape if the two are a pair of surrogates.
+    fn utf16(&mut self) -> Parsed<u32> {
+        let start = self.cursor.at - 2;
+        let has_braces = self.cursor.peek() == Some('{');
+        let first = self.hexadecimal(4)?;
+        if has_braces {
+            self.note_rust_syntax(start);
+        }
+        let end = self.cursor.at;
+        if (0xD800..0xDC00).contains(&first) && self.cursor.take(r"\u") {
+            let second = self.hexadecimal(4)?;
+            if (0xDC00..0xE000).contains(&second) {
+                return Ok(0x10000 + ((first - 0xD800) << 10) + (second - 0xDC00));
+            }
+        }
+        self.cursor.at = end;
+        Ok(first)
+    }
+
+    /// Reads a code point that has this many hexadecimal digits, or any number of them in braces.
+    fn hexadecimal(&mut self, digits: usize) -> Parsed<u32> {
+        let has_braces = self.cursor.take("{");
+        let mut value: u32 = 0;
+        let mut count = 0;
+        while (has_braces || count < digits)
+            && let Some(digit) = self.cursor.digit(16)
+        {
+            value = value.saturating_mul(16).saturating_add(digit);
+            count += 1;
+        }
+        let is_complete =
+            if has_braces { count > 0 && self.cursor.take("}") } else { count == digits };
+        if !is_complete || value > char::MAX as u32 {
+            return Err(self.cursor.error("expected the hexadecimal code of a character"));
+        }
+        Ok(value)
+    }
+}

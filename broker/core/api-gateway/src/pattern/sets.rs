@@ -1,0 +1,199 @@
+//! Builds sets of characters, and charges for the work.
+//!
+//! The Unicode tables and the operations on sets are those of the crate `regex-syntax`.
+
+use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
+
+use crate::budget::{Budget, OverBudget};
+use crate::pattern::cursor::Flags;
+use crate::pattern::look::{Alphabet, LINE_BREAKS};
+
+/// For each range of the sets in one operation.
+const RANGE_STEPS: usize = 15;
+/// For parsing the definition of a named class, besides its tables.
+const DEFINITION_STEPS: usize = 2000;
+/// For copying the Unicode table of one property. None has more than 1,000 ranges.
+const TABLE_STEPS: usize = 10_000;
+/// A property such as `\p{age=15.0}` is the union of many tables.
+const TABLE_UNION_STEPS: usize = 1_500_000;
+/// For finding the other cases of one character.
+const FOLD_STEPS: usize = 100;
+/// In a larger set, it is faster to select the characters that have a case first.
+const FOLDED_DIRECTLY_MAX: usize = 300;
+const LONG_S: char = '\u{17F}';
+const KELVIN_SIGN: char = '\u{212A}';
+
+/// The POSIX names, each with its definition for ASCII and for Unicode.
+const POSIX_CLASSES: [(&str, &str, &str); 12] = [
+    ("Alnum", "[0-9A-Za-z]", r"[\p{Alphabetic}\p{Nd}]"),
+    ("Alpha", "[A-Za-z]", r"\p{Alphabetic}"),
+    ("Blank", r"[ \t]", r"[\p{Zs}\t]"),
+    ("Cntrl", r"[\x00-\x1F\x7F]", r"\p{Cc}"),
+    ("Digit", "[0-9]", r"\p{Nd}"),
+    ("Graph", "[!-~]", r"[^\p{Z}\p{Cc}\p{Cn}]"),
+    ("Lower", "[a-z]", r"\p{Lowercase}"),
+    ("Print", "[ -~]", r"[^\p{Zl}\p{Zp}\p{Cc}\p{Cn}]"),
+    ("Punct", "[[:punct:]]", r"\p{P}"),
+    ("Space", r"[ \t-\r]", r"\p{White_Space}"),
+    ("Upper", "[A-Z]", r"\p{Uppercase}"),
+    ("XDigit", "[0-9A-Fa-f]", r"[\p{Nd}\p{Hex_Digit}]"),
+];
+
+/// What the name in `\p{name}` stands for.
+pub(super) struct Property {
+    /// In the syntax of the crate `regex`.
+    pub definition: String,
+    /// Whether Java knows the name too.
+    pub is_in_java: bool,
+}
+
+impl Property {
+    pub fn named(name: &str, flags: Flags) -> Property {
+        let definition = java_definition(name, flags);
+        let is_in_java = definition.is_some();
+        let mut definition = definition.unwrap_or_else(|| format!(r"\p{{{name}}}"));
+        if flags.ignores_case && is_in_java {
+            match definition.as_str() {
+                "[a-z]" | "[A-Z]" => definition = "[A-Za-z]".into(),
+                r"\p{Ll}" | r"\p{Lu}" | r"\p{Lt}" => definition = r"\p{LC}".into(),
+                r"\p{Lowercase}" | r"\p{Uppercase}" => definition = r"\p{Cased}".into(),
+                _ => {}
+            }
+        }
+        Property { definition, is_in_java }
+    }
+}
+
+/// The definition of a property whose name has a form that Java accepts.
+fn java_definition(name: &str, flags: Flags) -> Option<String> {
+    let unprefixed = name.strip_prefix("Is");
+    for (posix_name, ascii, unicode) in POSIX_CLASSES {
+        let wants_unicode = unprefixed.is_some() || flags.has_unicode_classes;
+        if wants_unicode && unprefixed.unwrap_or(name).eq_ignore_ascii_case(posix_name) {
+            return Some(unicode.into());
+        }
+        if name == posix_name {
+            return Some(ascii.into());
+        }
+    }
+    let is_category = name.len() <= 2 && name.starts_with(|first: char| first.is_ascii_uppercase());
+    let property = match (unprefixed, name.split_once('=')) {
+        (_, Some(("gc" | "general_category", category))) => category,
+        (_, Some(("sc" | "script", _))) => name,
+        (Some(property), None) => match property.to_ascii_lowercase().as_str() {
+            "hex_digit" | "hexdigit" => return java_definition("IsXDigit", flags),
+            "word" => return Some(r"\w".into()),
+            "titlecase" if flags.ignores_case => "Cased",
+            "titlecase" => "Lt",
+            "lowercase" => "Lowercase",
+            "uppercase" => "Uppercase",
+            _ => property,
+        },
+        (None, None) if is_category || name == "ASCII" => name,
+        _ => return None,
+    };
+    Some(format!(r"\p{{{property}}}"))
+}
+
+/// The set that a class in the syntax of the crate `regex` describes. None if it is invalid.
+pub(super) fn defined_as(
+    definition: &str,
+    budget: &mut Budget,
+) -> Result<Option<ClassUnicode>, OverBudget> {
+    let tables = definition.matches(r"\p").count() + definition.matches(r"\w").count();
+    budget.pay(DEFINITION_STEPS + tables * tables * TABLE_STEPS)?;
+    let has_value = definition.starts_with(r"\p") && definition.contains(['=', ':']);
+    if has_value && !definition.starts_with(r"\p{sc") {
+        budget.pay(TABLE_UNION_STEPS)?;
+    }
+    let Ok(parsed) = regex_syntax::parse(definition) else { return Ok(None) };
+    Ok(Some(match parsed.into_kind() {
+        HirKind::Class(Class::Unicode(set)) => set,
+        // The library simplifies a set that has one character, or none.
+        HirKind::Literal(literal) => of_characters(String::from_utf8_lossy(&literal.0).chars()),
+        _ => ClassUnicode::empty(),
+    }))
+}
+
+/// The characters of `\h`.
+pub(super) fn horizontal_spaces() -> ClassUnicode {
+    let singles = " \t\u{A0}\u{1680}\u{180E}\u{202F}\u{205F}\u{3000}".chars();
+    of_characters(singles.chain('\u{2000}'..='\u{200A}'))
+}
+
+/// The characters of `\v`.
+pub(super) fn vertical_spaces() -> ClassUnicode {
+    of_characters(LINE_BREAKS.into_iter().chain(['\x0B', '\x0C']))
+}
+
+pub(super) fn of_characters(characters: impl IntoIterator<Item = char>) -> ClassUnicode {
+    let ranges = characters.into_iter().map(|single| ClassUnicodeRange::new(single, single));
+    ClassUnicode::new(ranges)
+}
+
+/// The characters from `low` to `high`. Surrogates are left out, because no text has any.
+pub(super) fn of_code_points(low: u32, high: u32) -> ClassUnicode {
+    let low = char::from_u32(low).unwrap_or('\u{E000}');
+    let high = char::from_u32(high).unwrap_or('\u{D7FF}');
+    if low > high {
+        return ClassUnicode::empty();
+    }
+    ClassUnicode::new([ClassUnicodeRange::new(low, high)])
+}
+
+/// Charges for an operation on two sets, such as their union.
+pub(super) fn pay_for_operation(
+    left: &ClassUnicode,
+    right: &ClassUnicode,
+    budget: &mut Budget,
+) -> Result<(), OverBudget> {
+    budget.pay(100 + (left.ranges().len() + right.ranges().len()) * RANGE_STEPS)
+}
+
+pub(super) fn add(
+    set: &mut ClassUnicode,
+    more: &ClassUnicode,
+    budget: &mut Budget,
+) -> Result<(), OverBudget> {
+    pay_for_operation(set, more, budget)?;
+    set.union(more);
+    Ok(())
+}
+
+pub(super) fn negate(set: &mut ClassUnicode, budget: &mut Budget) -> Result<(), OverBudget> {
+    budget.pay(100 + set.ranges().len() * RANGE_STEPS)?;
+    set.negate();
+    Ok(())
+}
+
+/// Adds the other cases of the set's characters.
+pub(super) fn add_other_cases(
+    set: &mut ClassUnicode,
+    alphabet: Alphabet,
+    budget: &mut Budget,
+) -> Result<(), OverBudget> {
+    let ascii = of_code_points(0, 127);
+    let mut cased = set.clone();
+    if alphabet == Alphabet::Ascii {
+        pay_for_operation(&cased, &ascii, budget)?;
+        cased.intersect(&ascii);
+    } else if size(set) > FOLDED_DIRECTLY_MAX
+        && let Some(all_cased) = defined_as(r"\p{Changes_When_Casemapped}", budget)?
+    {
+        pay_for_operation(&cased, &all_cased, budget)?;
+        cased.intersect(&all_cased);
+    }
+    budget.pay(300 + size(&cased) * FOLD_STEPS)?;
+    // Without this, `[\u0080-\uFFFF]` would match `s` and `k`, unlike in Java.
+    cased.difference(&of_characters([LONG_S, KELVIN_SIGN]));
+    cased.case_fold_simple();
+    if alphabet == Alphabet::Ascii {
+        cased.intersect(&ascii);
+    }
+    add(set, &cased, budget)
+}
+
+/// The number of characters in the set.
+fn size(set: &ClassUnicode) -> usize {
+    set.iter().map(ClassUnicodeRange::len).sum()
+}
