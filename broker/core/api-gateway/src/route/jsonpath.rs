@@ -12,7 +12,7 @@
 //! API Gateway's documentation refers. Filters, scripts, slices, unions and functions are rejected:
 //! routes are selected by scalars.
 
-use posthorn_types::json::{self, Key};
+use posthorn_types::json::{self, Key, Kind};
 
 use crate::budget::{Budget, OverBudget};
 use crate::route::document::{Document, NodeId};
@@ -33,7 +33,8 @@ pub struct JsonPath {
 /// The values that a path selects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Selection {
-    /// A definite path that selects nothing.
+    /// A definite path that selects nothing, or any path whose definite beginning does not fit the
+    /// document. As in Jayway's implementation, an index beyond the end of an array does fit.
     Missing,
     /// The value of a definite path.
     One(NodeId),
@@ -144,28 +145,54 @@ impl JsonPath {
         document: &Document<'_>,
         budget: &mut Budget,
     ) -> Result<Selection, OverBudget> {
-        let mut found = Some(document.root());
+        let is_definite = self.is_definite();
+        let without_value = |is_index: bool, parent: NodeId| {
+            if is_index && !is_definite && document.kind(parent) == Kind::Array {
+                Selection::Many(Vec::new())
+            } else {
+                Selection::Missing
+            }
+        };
+
+        let mut value = document.root();
         for key in &self.direct {
-            let Some(value) = found else { break };
-            found = child(document, value, key, budget)?;
+            match child(document, value, key, budget)? {
+                Some(child) => value = child,
+                None => return Ok(without_value(matches!(key, Key::Index(_)), value)),
+            }
         }
         if self.indirect.is_empty() {
-            return Ok(found.map_or(Selection::Missing, Selection::One));
+            return Ok(Selection::One(value));
         }
-        let mut values = Vec::from_iter(found);
+
+        let mut values = vec![value];
+        let mut is_definite_so_far = true;
         for step in &self.indirect {
             let mut next = Vec::new();
             for value in &values {
                 step.apply(document, *value, &mut next, budget)?;
             }
             budget.pay(50 + (values.len() + next.len()) * VALUE_STEPS)?;
+            is_definite_so_far &= step.is_definite();
+            if is_definite_so_far && next.is_empty() {
+                return Ok(without_value(!matches!(step, Step::Direct(Key::Name(_))), values[0]));
+            }
             values = next;
         }
-        Ok(match values.first() {
-            Some(value) if self.is_definite() => Selection::One(*value),
-            None if self.is_definite() => Selection::Missing,
-            Some(_) | None => Selection::Many(values),
-        })
+        Ok(if is_definite { Selection::One(values[0]) } else { Selection::Many(values) })
+    }
+
+    /// Whether more steps follow `..*` or `..[index]`, other than one name after an index from the
+    /// start. Jayway's implementation then loses values, or ignores the index.
+    pub(crate) fn continues_after_descent(&self) -> bool {
+        let mut steps = self.indirect.split(|step| *step == Step::Anywhere);
+        !matches!(
+            steps.nth(1),
+            None | Some(
+                [_] | [Step::Direct(Key::Name(_)), ..]
+                    | [Step::Direct(Key::Index(_)), Step::Direct(Key::Name(_))]
+            )
+        )
     }
 }
 

@@ -36,6 +36,17 @@ pub(super) struct Input<'a> {
     texts: BTreeMap<Text, Value>,
 }
 
+/// A way in which a path can give another result than in Jayway's implementation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PathDifference {
+    #[error("API Gateway may select other values if steps follow `..*` or `..[index]`")]
+    StepsAfterDescent,
+    #[error("API Gateway does not ignore the whitespace around this path: remove it")]
+    Whitespace,
+    #[error("API Gateway rejects this path: begin it with `$`, as in `$..name` or `$.@name`")]
+    NoRoot,
+}
+
 enum Selected<'d, 'a> {
     /// The body is not JSON, and the whole of it was requested.
     Body,
@@ -196,16 +207,70 @@ impl Heap {
     }
 }
 
-/// A path begins with `$`. As in Jayway's implementation, `$.` may be omitted.
+/// Parses the argument of `$input.path` or `$input.json`.
+///
+/// A path begins with `$` or `@`. As in Jayway's implementation, any other path gets `$.` in front,
+/// so `room` means `$.room`, and `.room` means `$..room`.
 pub(super) fn parse_path(text: &str) -> Outcome<JsonPath> {
     let trimmed = text.trim();
-    let steps = match trimmed.strip_prefix('$') {
+    let steps = match without_root(trimmed) {
         Some("") => return Ok(JsonPath::whole()),
         Some(steps) => JsonPath::parse(steps),
-        None if trimmed.starts_with(['.', '[']) => JsonPath::parse(trimmed),
+        None if trimmed.starts_with("..") || trimmed.starts_with('[') => JsonPath::parse(trimmed),
         None => JsonPath::parse(&format!(".{trimmed}")),
     };
     let shown = &text[..text.floor_char_boundary(PATH_SHOWN_BYTES_MAX)];
     let fault = |PathError { at, why }| RenderFault::Path { path: shown.into(), at, why };
     steps.map_err(fault)
+}
+
+/// The steps after the `$` or `@` with which a path begins. In `@type`, the `@` is part of a name.
+fn without_root(path: &str) -> Option<&str> {
+    match path.strip_prefix('@') {
+        Some(steps) if steps.is_empty() || steps.starts_with(['.', '[']) => Some(steps),
+        _ => path.strip_prefix('$'),
+    }
+}
+
+/// Checks a constant path. Returns the error with which each use of it fails, or else a way in
+/// which its result can differ from that of Jayway's implementation.
+#[cfg_attr(not(test), expect(dead_code))]
+pub(super) fn check_path(text: &str) -> Outcome<Option<PathDifference>> {
+    if parse_path(text)?.continues_after_descent() {
+        return Ok(Some(PathDifference::StepsAfterDescent));
+    }
+    let trimmed = text.trim();
+    let has_root = without_root(trimmed).is_some();
+    if trimmed != text.trim_matches(' ') || (!has_root && text.starts_with(' ')) {
+        return Ok(Some(PathDifference::Whitespace));
+    }
+    if !has_root && (trimmed.starts_with('@') || trimmed.starts_with("..")) {
+        return Ok(Some(PathDifference::NoRoot));
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_names_the_differences_from_jayway() {
+        for (path, expected) in [
+            (" $.a[*].b ", None),
+            ("@.a", None),
+            ("$..a[0].b", None),
+            ("$..[0].a", None),
+            ("$..*", None),
+            ("$..*.a", Some(PathDifference::StepsAfterDescent)),
+            ("$..[0].a.b", Some(PathDifference::StepsAfterDescent)),
+            ("$..[-1].a", Some(PathDifference::StepsAfterDescent)),
+            ("$.a\n", Some(PathDifference::Whitespace)),
+            ("@type", Some(PathDifference::NoRoot)),
+            ("..a", Some(PathDifference::NoRoot)),
+        ] {
+            assert_eq!(check_path(path), Ok(expected), "{path}");
+        }
+        assert!(matches!(check_path("$.a[1:2]"), Err(RenderFault::Path { .. })));
+    }
 }
