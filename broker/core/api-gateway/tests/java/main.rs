@@ -8,6 +8,8 @@
 //! `JAVA_CASES` sets the number of cases of each test, and `SEED` selects other cases.
 
 mod judge;
+mod paths;
+mod patterns;
 mod random;
 mod templates;
 
