@@ -37,14 +37,13 @@ type Outcome = Result<String, String>;
 
 /// Renders generated cases here and in Java, and panics if there is a silent difference.
 fn compare(generate: impl Fn(&mut Random) -> Case) {
-    let mut random = Random::new(number_from_environment("SEED", 1));
-    let count = number_from_environment("JAVA_CASES", DEFAULT_CASES);
-    let cases: Vec<Case> = (0..count).map(|_| generate(&mut random)).collect();
+    let cases = generate_cases(generate);
+    let count = cases.len() as u64;
 
     let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
     let mut differences = Vec::new();
     for (case, expected) in cases.iter().zip(judge::render_all(&cases)) {
-        let verdict = match (render(case), expected) {
+        let verdict = match (render(case, Dialect::ApiGateway), expected) {
             (Ok(actual), Ok(expected)) if actual == expected => "same output",
             (Ok(actual), Ok(expected)) => {
                 let Case { template, body } = case;
@@ -68,7 +67,13 @@ fn compare(generate: impl Fn(&mut Random) -> Case) {
     assert!(2 * same > count, "most cases have no output to compare: {totals:?}");
 }
 
-fn render(case: &Case) -> Outcome {
+fn generate_cases(generate: impl Fn(&mut Random) -> Case) -> Vec<Case> {
+    let mut random = Random::new(number_from_environment("SEED", 1));
+    let count = number_from_environment("JAVA_CASES", DEFAULT_CASES);
+    (0..count).map(|_| generate(&mut random)).collect()
+}
+
+fn render(case: &Case, dialect: Dialect) -> Outcome {
     let no_fields = Fields::default();
     let source = Source {
         body: &case.body,
@@ -79,7 +84,7 @@ fn render(case: &Case) -> Outcome {
         overrides: None,
     };
     let template = Template::parse(&case.template).map_err(|error| error.to_string())?;
-    match template.render(&source, Dialect::ApiGateway, Limits::default()) {
+    match template.render(&source, dialect, Limits::default()) {
         Ok(rendered) => Ok(rendered.text),
         Err(error) => Err(error.to_string()),
     }
