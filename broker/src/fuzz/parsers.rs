@@ -120,7 +120,7 @@ pub(super) fn template(input: &[u8]) {
     };
     let budget = Budget::new(1 << 20, 1 << 18);
     let limits = Limits { output_bytes_max: 4096, iterations_max: 100, budget };
-    for dialect in [Dialect::ApiGateway, Dialect::Velocity] {
+    for dialect in [Dialect::ApiGateway, Dialect::Legacy] {
         if let Ok(rendered) = template.render(&source, dialect, limits) {
             assert!(rendered.text.len() <= limits.output_bytes_max);
         }

@@ -129,7 +129,11 @@ impl RawResponse {
     }
 }
 
-/// Templates that fail for some or all messages. Others may work, so these are no errors.
+/// The most warnings that are shown for one template.
+const FLAWS_SHOWN_MAX: usize = 100;
+
+/// Warnings for the places in templates that fail, or that may not do what their author expects.
+/// Some messages may never get there, so these are no errors.
 pub(super) fn flaws(
     place: &str,
     requests: &Texts,
@@ -143,9 +147,16 @@ pub(super) fn flaws(
         [("request_templates".to_owned(), requests)].into_iter().chain(responses)
     {
         for (name, text) in templates {
-            let flaw = Template::parse(text).ok().and_then(|template| template.flaw());
+            let Ok(template) = Template::parse(text) else { continue };
             let place = format!("{place}.{key}.{name}");
-            found.extend(flaw.map(|flaw| Fault::new(place, format!("will fail at {flaw}"))));
+            let flaws = template.flaws();
+            for flaw in flaws.iter().take(FLAWS_SHOWN_MAX) {
+                found.push(Fault::new(place.clone(), flaw.to_string()));
+            }
+            if flaws.len() > FLAWS_SHOWN_MAX {
+                let hidden = flaws.len() - FLAWS_SHOWN_MAX;
+                found.push(Fault::new(place, format!("has {hidden} more warnings")));
+            }
         }
     }
     found

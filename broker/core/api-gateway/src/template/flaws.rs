@@ -1,61 +1,205 @@
-//! Finds what is certain to fail when a part of a template is rendered: a JSONPath that is not supported.
+//! Finds the places in a template that its author should be warned of.
+//!
+//! A flaw never makes a template invalid, because an earlier release may have accepted it.
 
-use crate::template::RenderError;
+use std::fmt;
+
 use crate::template::json::parse_path;
-use crate::template::tree::{Expression, ExpressionKind, Node, Reference, Step};
+use crate::template::tree::{
+    Expression, ExpressionKind, Node, Operator, Position, Reference, Step,
+};
+use crate::template::walk::{Part, walk};
+use crate::template::{Dialect, RenderFault, conditions, format, methods};
 
-pub(super) fn in_block(block: &[Node]) -> Option<RenderError> {
-    block.iter().find_map(|node| match node {
-        Node::Reference(reference) => in_reference(reference),
-        Node::Set { target, value } => in_reference(target).or_else(|| in_expression(value)),
-        Node::If { branches, otherwise } => branches
-            .iter()
-            .find_map(|(condition, block)| in_expression(condition).or_else(|| in_block(block)))
-            .or_else(|| in_block(otherwise)),
-        Node::Foreach { list, body, .. } => in_expression(list).or_else(|| in_block(body)),
-        Node::Define { body, .. } => in_block(body),
-        Node::Text(_) | Node::Break | Node::Stop => None,
-    })
+/// A place in a template that fails, or that may not do what its author expects.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Flaw {
+    pub at: Position,
+    pub kind: FlawKind,
 }
 
-fn in_reference(Reference { at, name, steps, .. }: &Reference) -> Option<RenderError> {
-    if let ("input", Some(Step::Method(method, arguments))) = (&**name, steps.first())
-        && let ("json" | "path", [argument]) = (&**method, &**arguments)
-        && let Some(path) = constant(argument)
-        && let Err(why) = parse_path(path)
-    {
-        return Some(RenderError { at: *at, why });
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FlawKind {
+    /// Rendering fails whenever it gets here.
+    #[error("{0}")]
+    Fails(RenderFault),
+    #[error("no value has a method `{0}`, so the call prints nothing, and is true in `#if`")]
+    UnknownMethod(Box<str>),
+    #[error(
+        "the format prints nothing: only %s, %d, %x, %o, %f, %b, %c, %n and %% are supported, \
+         with the flags `-+ 0,`"
+    )]
+    UnsupportedFormat,
+    #[error("`$context.responseOverride` has no effect in a WebSocket API")]
+    ResponseOverride,
+    #[error(
+        "this condition can have another result than in release 0.8.0 and earlier, because a \
+         missing value is now an empty string, and more methods exist. The stage's setting \
+         `legacy: [null_references]` keeps the old result"
+    )]
+    ChangedCondition,
+    #[error(
+        "`{0}` counts as true if the value before it is missing. Compare its result with `== true`"
+    )]
+    TrueIfMissing(Box<str>),
+    #[error("differs from API Gateway: {0}")]
+    Differs(Difference),
+}
+
+/// A difference from Java that remains because released templates can depend on it.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Difference {
+    #[error("a string, a number, a list or a calculation is always true here, and false there")]
+    ConstantCondition,
+    #[error("a property cannot begin with `_` there. Write ['{0}']")]
+    UnderscoreProperty(Box<str>),
+    #[error("references in parentheses after `#name` are printed unchanged there")]
+    ArgumentsAfterSpace,
+    #[error("characters directly after this `$` or reference are lost or misread there")]
+    AdjacentCharacters,
+    #[error("the result of `charAt` has no methods of strings there. Use `substring`")]
+    MethodOfCharacter,
+    #[error("the result of `{0}` prints as a list here, and as a memory address there")]
+    PrintedArray(Box<str>),
+}
+
+impl fmt::Display for Flaw {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if matches!(self.kind, FlawKind::Fails(_)) {
+            f.write_str("will fail at ")?;
+        }
+        write!(f, "line {}, column {}: {}", self.at.line, self.at.column, self.kind)
     }
-    steps.iter().find_map(|step| match step {
-        Step::Property(_) => None,
-        Step::Method(_, arguments) => arguments.iter().find_map(in_expression),
-        Step::Index(index) => in_expression(index),
-    })
 }
 
+pub(super) fn find(nodes: &[Node]) -> Vec<Flaw> {
+    let mut flaws = Flaws(conditions::find_flaws(nodes));
+    walk(nodes, &mut |part| match part {
+        Part::Node(node) => flaws.check_node(node),
+        Part::Expression(expression) => flaws.check_expression(expression),
+        Part::Reference(reference) => flaws.check_reference(reference),
+    });
+    flaws.0
+}
+
+struct Flaws(Vec<Flaw>);
+
+impl Flaws {
+    fn check_node(&mut self, node: &Node) {
+        match node {
+            Node::If { branches, .. } => {
+                for (condition, _) in branches {
+                    self.check_condition(condition);
+                }
+            }
+            Node::Set { target, .. } => {
+                if let ("context", [Step::Property(name), ..]) = (&*target.name, &*target.steps)
+                    && &**name == "responseOverride"
+                {
+                    self.add(target.at, FlawKind::ResponseOverride);
+                }
+                if let Some(Step::Method(..)) = target.steps.last() {
+                    self.add(target.at, FlawKind::Fails(RenderFault::NotAssignable));
+                }
+            }
+            Node::Reference(reference) => {
+                if let Some(Step::Method(name, _)) = reference.steps.last()
+                    && matches!(&**name, "split" | "toArray" | "toCharArray" | "getBytes")
+                {
+                    self.differs(reference.at, Difference::PrintedArray((**name).into()));
+                }
+            }
+            Node::Text(_)
+            | Node::Foreach { .. }
+            | Node::Define { .. }
+            | Node::Break(_)
+            | Node::Stop => {}
+        }
+    }
+
+    fn check_expression(&mut self, expression: &Expression) {
+        match &expression.kind {
+            ExpressionKind::Not(inner) => self.check_condition(inner),
+            ExpressionKind::Binary(Operator::And | Operator::Or, left, right) => {
+                self.check_condition(left);
+                self.check_condition(right);
+            }
+            _ => {}
+        }
+    }
+
+    /// In Velocity 1.7, only a reference, a boolean, a comparison or a logical operator can be true.
+    fn check_condition(&mut self, condition: &Expression) {
+        let can_be_true = match &condition.kind {
+            ExpressionKind::Reference(_) | ExpressionKind::Boolean(_) | ExpressionKind::Not(_) => {
+                true
+            }
+            ExpressionKind::Binary(operator, ..) => !operator.is_arithmetic(),
+            _ => false,
+        };
+        if !can_be_true {
+            self.differs(condition.at, Difference::ConstantCondition);
+        }
+    }
+
+    fn check_reference(&mut self, reference: &Reference) {
+        let at = reference.at;
+        let mut previous_method = None;
+        for step in &reference.steps {
+            match step {
+                Step::Property(name) if name.starts_with('_') => {
+                    self.differs(at, Difference::UnderscoreProperty((**name).into()));
+                }
+                Step::Method(name, arguments) => {
+                    self.check_call(reference, name, arguments);
+                    if previous_method == Some("charAt") && &**name != "toString" {
+                        self.differs(at, Difference::MethodOfCharacter);
+                    }
+                }
+                Step::Property(_) | Step::Index(_) => {}
+            }
+            previous_method = if let Step::Method(name, _) = step { Some(&**name) } else { None };
+        }
+    }
+
+    fn check_call(&mut self, reference: &Reference, method: &str, arguments: &[Expression]) {
+        let at = reference.at;
+        let exists = match &*reference.name {
+            "util" if reference.steps.len() == 1 => methods::UTILITIES.contains(&method),
+            _ => methods::exists(method, Dialect::ApiGateway),
+        };
+        if !exists {
+            self.add(at, FlawKind::UnknownMethod(method.into()));
+        }
+
+        let Some(first_argument) = arguments.first().and_then(constant) else { return };
+        match method {
+            "json" | "path" if &*reference.name == "input" => {
+                if let Err(fault) = parse_path(first_argument) {
+                    self.add(at, FlawKind::Fails(fault));
+                }
+            }
+            "format" if !format::is_supported(first_argument) => {
+                self.add(at, FlawKind::UnsupportedFormat);
+            }
+            _ => {}
+        }
+    }
+
+    fn differs(&mut self, at: Position, difference: Difference) {
+        self.add(at, FlawKind::Differs(difference));
+    }
+
+    fn add(&mut self, at: Position, kind: FlawKind) {
+        self.0.push(Flaw { at, kind });
+    }
+}
+
+/// The text of a string that contains no reference or directive.
 fn constant(expression: &Expression) -> Option<&str> {
     match &expression.kind {
         ExpressionKind::Text(text) => Some(text),
         ExpressionKind::Interpolated(block) if let [Node::Text(text)] = &**block => Some(text),
         _ => None,
-    }
-}
-
-fn in_expression(expression: &Expression) -> Option<RenderError> {
-    let both = |one, other| in_expression(one).or_else(|| in_expression(other));
-    match &expression.kind {
-        ExpressionKind::Interpolated(block) => in_block(block),
-        ExpressionKind::Reference(reference) => in_reference(reference),
-        ExpressionKind::List(items) => items.iter().find_map(in_expression),
-        ExpressionKind::Map(entries) => entries.iter().find_map(|(key, value)| both(key, value)),
-        ExpressionKind::Range(one, other) | ExpressionKind::Binary(_, one, other) => {
-            both(one, other)
-        }
-        ExpressionKind::Not(inner) | ExpressionKind::Negate(inner) => in_expression(inner),
-        ExpressionKind::Null
-        | ExpressionKind::Boolean(_)
-        | ExpressionKind::Integer(_)
-        | ExpressionKind::Decimal(_)
-        | ExpressionKind::Text(_) => None,
     }
 }

@@ -18,12 +18,12 @@ use crate::template::ordered_map::OrderedMap;
 use crate::template::readings::{ReadingId, Readings, Sharing};
 use crate::template::strings::Strings;
 use crate::template::tree::Text;
-use crate::template::{Dialect, Limits, RenderFault, numbers};
+use crate::template::{Dialect, Limits, RenderFault};
 
 /// Maximum nesting of lists and maps when they are traversed.
 pub(super) const DEPTH_MAX: u32 = 80;
 /// For copying or comparing an item of a list or map.
-const ITEM_STEPS: usize = 15;
+pub(super) const ITEM_STEPS: usize = 15;
 /// For creating and dropping a list, map or entry.
 const COLLECTION_STEPS: usize = 30;
 const APPEND_STEPS: usize = 10;
@@ -33,11 +33,14 @@ const PATTERN_BYTES: usize = 512;
 /// Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) enum Value {
-    /// Also stands for undefined values.
+    /// No value: Java's `null`, a missing member, or the result of a method that does not exist.
+    /// A whole reference yields an empty string instead, except in [`Dialect::Legacy`].
     Null,
     Boolean(bool),
     Integer(i128),
     Decimal(f64),
+    /// A number from JSON with more digits than a double has. It prints all of them.
+    LongDecimal(f64, Text),
     Text(Text),
     List(ListId),
     Map(MapId),
@@ -50,23 +53,44 @@ pub(super) enum Value {
     Loop(usize),
     /// A block from `#define`.
     Block(usize),
+    /// The result of `getClass()`, with the full name of the class in Java.
+    Class(&'static str),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ListId(usize);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct MapId(usize);
+pub(super) struct MapId(u32);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct EntryId(usize);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct List {
     pub items: Vec<Value>,
-    /// Whether the list came from JSON. If so, it is printed as JSON.
-    pub is_json: bool,
+    pub kind: ListKind,
     reading: Option<ReadingId>,
+}
+
+/// Which of Java's types a list stands for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ListKind {
+    Plain,
+    /// An array from JSON, which prints as JSON.
+    Json,
+    /// The result of `keySet()`. Removing a key from it also removes the key from the map.
+    Keys(MapId),
+    /// The result of `iterator()`, with the index of its next item.
+    Iterator(u32),
+}
+
+/// An item of `entrySet()`.
+#[derive(Debug, Clone)]
+pub(super) struct Entry {
+    pub map: MapId,
+    pub key: Text,
+    pub value: Value,
 }
 
 #[derive(Debug)]
@@ -76,9 +100,9 @@ pub(super) struct Heap {
     strings: Strings,
     lists: Vec<List>,
     maps: Vec<(OrderedMap, Option<ReadingId>)>,
-    entries: Vec<(Text, Value)>,
+    entries: Vec<Entry>,
     patterns: BTreeMap<(Extent, Text), Rc<Pattern>>,
-    dialect: Dialect,
+    pub dialect: Dialect,
     bytes_max: usize,
 }
 
@@ -158,7 +182,11 @@ impl Heap {
 
     /// The items must come from [`Heap::items`].
     pub fn new_list(&mut self, items: Vec<Value>) -> Outcome<Value> {
-        self.add_list(List { items, is_json: false, reading: None })
+        self.new_list_of_kind(items, ListKind::Plain)
+    }
+
+    pub fn new_list_of_kind(&mut self, items: Vec<Value>, kind: ListKind) -> Outcome<Value> {
+        self.add_list(List { items, kind, reading: None })
     }
 
     pub fn new_json_list(
@@ -166,7 +194,7 @@ impl Heap {
         items: Vec<Value>,
         reading: Option<ReadingId>,
     ) -> Outcome<Value> {
-        self.add_list(List { items, is_json: true, reading })
+        self.add_list(List { items, kind: ListKind::Json, reading })
     }
 
     fn add_list(&mut self, list: List) -> Outcome<Value> {
@@ -182,17 +210,21 @@ impl Heap {
     pub fn add_map(&mut self, map: OrderedMap, reading: Option<ReadingId>) -> Outcome<MapId> {
         self.pay(COLLECTION_STEPS)?;
         self.budget.push(&mut self.maps, (map, reading))?;
-        Ok(MapId(self.maps.len() - 1))
+        Ok(MapId(self.maps.len() as u32 - 1))
     }
 
-    pub fn new_entry(&mut self, key: Text, value: Value) -> Outcome<Value> {
+    pub fn new_entry(&mut self, entry: Entry) -> Outcome<Value> {
         self.pay(COLLECTION_STEPS)?;
-        self.budget.push(&mut self.entries, (key, value))?;
+        self.budget.push(&mut self.entries, entry)?;
         Ok(Value::Entry(EntryId(self.entries.len() - 1)))
     }
 
     pub fn list(&self, ListId(id): ListId) -> &List {
         &self.lists[id]
+    }
+
+    pub fn set_list_kind(&mut self, ListId(id): ListId, kind: ListKind) {
+        self.lists[id].kind = kind;
     }
 
     /// The items of a list that is about to change, with room for `more`.
@@ -204,18 +236,18 @@ impl Heap {
     }
 
     pub fn map(&self, MapId(id): MapId) -> &OrderedMap {
-        &self.maps[id].0
+        &self.maps[id as usize].0
     }
 
     /// A map that is about to change, and the budget that pays for it.
     pub fn map_mut(&mut self, MapId(id): MapId) -> Outcome<(&mut OrderedMap, &mut Budget)> {
-        let (map, reading) = &mut self.maps[id];
+        let (map, reading) = &mut self.maps[id as usize];
         self.readings.before_change(*reading)?;
         Ok((map, &mut self.budget))
     }
 
     pub fn member(&mut self, MapId(id): MapId, key: &str) -> Outcome<Option<Value>> {
-        Ok(self.maps[id].0.get(key, &mut self.budget)?)
+        Ok(self.maps[id as usize].0.get(key, &mut self.budget)?)
     }
 
     /// A copy of the entry at this place.
@@ -224,8 +256,12 @@ impl Heap {
         Ok(self.map(id).entries()[place].clone())
     }
 
-    pub fn entry(&self, EntryId(id): EntryId) -> &(Text, Value) {
+    pub fn entry(&self, EntryId(id): EntryId) -> &Entry {
         &self.entries[id]
+    }
+
+    pub fn entry_mut(&mut self, EntryId(id): EntryId) -> &mut Entry {
+        &mut self.entries[id]
     }
 
     /// Compiles every regular expression only once.
@@ -242,103 +278,5 @@ impl Heap {
                 PatternError::OverBudget(_) => RenderFault::TooMuchWork,
             })?;
         Ok(Rc::clone(self.patterns.entry(key).or_insert(compiled.into())))
-    }
-
-    pub fn is_true(&self, value: &Value) -> bool {
-        if self.dialect != Dialect::Velocity {
-            return !matches!(value, Value::Boolean(false));
-        }
-        match value {
-            Value::Null | Value::Boolean(false) => false,
-            Value::Integer(number) => *number != 0,
-            Value::Decimal(number) => *number != 0.0,
-            Value::Text(text) => !text.is_empty(),
-            Value::List(id) => !self.list(*id).items.is_empty(),
-            Value::Map(id) => self.map(*id).len() != 0,
-            Value::Boolean(true)
-            | Value::Entry(_)
-            | Value::Input
-            | Value::Utilities
-            | Value::Loop(_)
-            | Value::Block(_) => true,
-        }
-    }
-
-    /// Compares like `==`: values of different kinds are equal if their texts are.
-    pub fn is_same(&mut self, left: &Value, right: &Value) -> Outcome<bool> {
-        let is_scalar = |value: &Value| {
-            matches!(
-                value,
-                Value::Text(_) | Value::Integer(_) | Value::Decimal(_) | Value::Boolean(_)
-            )
-        };
-        match (left, right) {
-            (Value::Null, Value::Text(text)) | (Value::Text(text), Value::Null) => {
-                Ok(self.dialect != Dialect::Velocity && text.is_empty())
-            }
-            (Value::Null, _) | (_, Value::Null) => {
-                Ok(matches!((left, right), (Value::Null, Value::Null)))
-            }
-            (left, right) if is_scalar(left) != is_scalar(right) => {
-                let (left, right) = (self.print(left)?, self.print(right)?);
-                Ok(left == right)
-            }
-            (Value::Text(text), other) | (other, Value::Text(text)) => {
-                self.pay(text.len() / 16)?;
-                let other = self.print(other)?;
-                Ok(**text == *other)
-            }
-            (left, right) => self.equals(left, right, 0),
-        }
-    }
-
-    /// Compares like Java's `equals`.
-    pub fn equals(&mut self, left: &Value, right: &Value, depth: u32) -> Outcome<bool> {
-        self.pay(ITEM_STEPS)?;
-        if depth > DEPTH_MAX {
-            return Err(RenderFault::TooDeep);
-        }
-        match (left, right) {
-            (Value::Null, Value::Null) => Ok(true),
-            (Value::Boolean(left), Value::Boolean(right)) => Ok(left == right),
-            (Value::Text(left), Value::Text(right)) => {
-                self.pay(left.len() / 16)?;
-                Ok(left == right)
-            }
-            (Value::List(left), Value::List(right)) => self.lists_equal(*left, *right, depth),
-            (Value::Map(left), Value::Map(right)) => self.maps_equal(*left, *right, depth),
-            (Value::Entry(left), Value::Entry(right)) => Ok(left == right),
-            (left, right) => Ok(numbers::compare(left, right).is_some_and(|order| order.is_eq())),
-        }
-    }
-
-    fn lists_equal(&mut self, left: ListId, right: ListId, depth: u32) -> Outcome<bool> {
-        let length = self.list(left).items.len();
-        if left == right || length != self.list(right).items.len() {
-            return Ok(left == right);
-        }
-        for index in 0..length {
-            self.pay(2 * ITEM_STEPS)?;
-            let item = self.list(left).items[index].clone();
-            let other = self.list(right).items[index].clone();
-            if !self.equals(&item, &other, depth + 1)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    fn maps_equal(&mut self, left: MapId, right: MapId, depth: u32) -> Outcome<bool> {
-        if left == right || self.map(left).len() != self.map(right).len() {
-            return Ok(left == right);
-        }
-        for place in 0..self.map(left).len() {
-            let (key, value) = self.member_at(left, place)?;
-            let Some(other) = self.member(right, &key)? else { return Ok(false) };
-            if !self.equals(&value, &other, depth + 1)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 }

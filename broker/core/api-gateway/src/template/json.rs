@@ -13,7 +13,6 @@ use crate::route::reader::{Found, Reader};
 use crate::route::stringify::compact;
 use crate::template::RenderFault;
 use crate::template::heap::{Heap, Outcome, Value};
-use crate::template::numbers;
 use crate::template::ordered_map::OrderedMap;
 use crate::template::readings::ReadingId;
 use crate::template::tree::Text;
@@ -164,11 +163,7 @@ impl Heap {
         match document.kind(id) {
             Kind::Null => Ok(Value::Null),
             Kind::Boolean => Ok(Value::Boolean(raw == "true")),
-            // A number that is too large stays a string, as written.
-            Kind::Number => {
-                self.pay(numbers::steps_to_parse(raw))?;
-                numbers::parse(raw).map_or_else(|| self.text(raw), Ok)
-            }
+            Kind::Number => self.json_number(raw),
             Kind::String => {
                 self.pay(20 + raw.len() * if raw.contains('\\') { 10 } else { 1 })?;
                 self.text(document.value(id).as_string().unwrap_or_default())

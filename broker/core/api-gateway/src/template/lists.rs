@@ -1,7 +1,7 @@
-//! The methods of lists, as in Java's `List`.
+//! The methods of lists, as in Java's `List` and `Iterator`.
 
 use crate::template::RenderFault;
-use crate::template::heap::{Heap, ListId, Outcome, Value};
+use crate::template::heap::{Heap, ListId, ListKind, Outcome, Value};
 
 impl Heap {
     /// Null if there is no such method with such arguments.
@@ -14,6 +14,49 @@ impl Heap {
                 let place = place(*index, length)?;
                 Ok(self.list(id).items[place].clone())
             }
+            ("contains", [value]) => Ok(Value::Boolean(self.position(id, value)?.is_some())),
+            ("containsAll", [Value::List(other)]) => {
+                self.contains_all(id, *other).map(Value::Boolean)
+            }
+            ("indexOf", [value]) => {
+                Ok(Value::Integer(self.position(id, value)?.map_or(-1, |place| place as i128)))
+            }
+            ("lastIndexOf", [value]) => self.last_position(id, value),
+            ("subList", [Value::Integer(from), Value::Integer(to)]) => {
+                let from = place(*from, length + 1)?;
+                let to = place(*to, length + 1)?;
+                let out_of_range = RenderFault::OutOfRange { index: from as i128, length };
+                let mut items = self.items(to.checked_sub(from).ok_or(out_of_range)?)?;
+                items.extend_from_slice(&self.list(id).items[from..to]);
+                self.new_list(items)
+            }
+            ("toArray", []) => Ok(Value::List(id)),
+            ("clone", []) => {
+                let items = self.copy_items(id)?;
+                self.new_list_of_kind(items, self.list(id).kind)
+            }
+            ("iterator", []) => {
+                let items = self.copy_items(id)?;
+                self.new_list_of_kind(items, ListKind::Iterator(0))
+            }
+            ("hasNext" | "next", []) => self.call_iterator(id, name),
+            _ => self.change_list(id, name, arguments),
+        }
+    }
+
+    fn call_iterator(&mut self, id: ListId, name: &str) -> Outcome<Value> {
+        let ListKind::Iterator(next) = self.list(id).kind else { return Ok(Value::Null) };
+        let item = self.list(id).items.get(next as usize).cloned();
+        if name == "hasNext" {
+            return Ok(Value::Boolean(item.is_some()));
+        }
+        self.set_list_kind(id, ListKind::Iterator(next.saturating_add(1)));
+        Ok(item.unwrap_or(Value::Null))
+    }
+
+    fn change_list(&mut self, id: ListId, name: &str, arguments: &[Value]) -> Outcome<Value> {
+        let length = self.list(id).items.len();
+        match (name, arguments) {
             ("set", [Value::Integer(index), value]) => {
                 let place = place(*index, length)?;
                 Ok(std::mem::replace(&mut self.items_mut(id, 0)?[place], value.clone()))
@@ -28,12 +71,9 @@ impl Heap {
                 self.items_mut(id, 1)?.insert(place, value.clone());
                 Ok(Value::Null)
             }
-            ("addAll", [Value::List(other)]) => {
-                let mut items = self.copy_items(*other)?;
-                let is_changed = !items.is_empty();
-                self.items_mut(id, items.len())?.append(&mut items);
-                self.discard(items);
-                Ok(Value::Boolean(is_changed))
+            ("addAll", [Value::List(other)]) => self.insert_all(id, length, *other),
+            ("addAll", [Value::Integer(index), Value::List(other)]) => {
+                self.insert_all(id, place(*index, length + 1)?, *other)
             }
             ("remove", [Value::Integer(index)]) => self.remove_item(id, place(*index, length)?),
             ("remove", [value]) => {
@@ -43,28 +83,52 @@ impl Heap {
                 }
                 Ok(Value::Boolean(place.is_some()))
             }
+            ("removeAll" | "retainAll", [Value::List(other)]) => {
+                let keeps_shared_items = name == "retainAll";
+                self.retain(id, |heap, item| {
+                    Ok(heap.position(*other, item)?.is_some() == keeps_shared_items)
+                })
+            }
             ("clear", []) => {
-                self.items_mut(id, 0)?.clear();
+                self.retain(id, |_, _| Ok(false))?;
                 Ok(Value::Null)
             }
-            ("contains", [value]) => Ok(Value::Boolean(self.position(id, value)?.is_some())),
-            ("containsAll", [Value::List(other)]) => self.contains_all(id, *other),
-            ("indexOf", [value]) => {
-                Ok(Value::Integer(self.position(id, value)?.map_or(-1, |place| place as i128)))
-            }
-            ("lastIndexOf", [value]) => self.last_position(id, value),
-            ("subList", [Value::Integer(from), Value::Integer(to)]) => {
-                let (from, to) = (place(*from, length + 1)?, place(*to, length + 1)?);
-                let out_of_range = RenderFault::OutOfRange { index: from as i128, length };
-                let mut items = self.items(to.checked_sub(from).ok_or(out_of_range)?)?;
-                items.extend_from_slice(&self.list(id).items[from..to]);
-                self.new_list(items)
-            }
-            ("toArray" | "iterator", []) => Ok(Value::List(id)),
-            ("equals", [other]) => Ok(Value::Boolean(self.equals(&Value::List(id), other, 0)?)),
-            ("toString", []) => self.print(&Value::List(id)).map(Value::Text),
             _ => Ok(Value::Null),
         }
+    }
+
+    /// Returns whether the list has changed.
+    fn insert_all(&mut self, id: ListId, place: usize, other: ListId) -> Outcome<Value> {
+        let mut items = self.copy_items(other)?;
+        let is_changed = !items.is_empty();
+        self.pay_to_move(self.list(id).items.len() - place)?;
+        self.items_mut(id, items.len())?.splice(place..place, items.drain(..));
+        self.discard(items);
+        Ok(Value::Boolean(is_changed))
+    }
+
+    /// Keeps the items that pass the test, and returns whether the list has changed.
+    fn retain(
+        &mut self,
+        id: ListId,
+        keeps: impl Fn(&mut Heap, &Value) -> Outcome<bool>,
+    ) -> Outcome<Value> {
+        let length = self.list(id).items.len();
+        let mut kept = Vec::new();
+        for place in 0..length {
+            self.pay(20)?;
+            let item = self.list(id).items[place].clone();
+            if keeps(self, &item)? {
+                self.budget.push(&mut kept, item)?;
+            } else if let ListKind::Keys(map) = self.list(id).kind {
+                self.remove_key(map, &item)?;
+            }
+        }
+
+        let is_changed = kept.len() < length;
+        let removed = std::mem::replace(self.items_mut(id, 0)?, kept);
+        self.discard(removed);
+        Ok(Value::Boolean(is_changed))
     }
 
     pub fn copy_items(&mut self, id: ListId) -> Outcome<Vec<Value>> {
@@ -75,7 +139,11 @@ impl Heap {
 
     fn remove_item(&mut self, id: ListId, place: usize) -> Outcome<Value> {
         self.pay_to_move(self.list(id).items.len() - place)?;
-        Ok(self.items_mut(id, 0)?.remove(place))
+        let item = self.items_mut(id, 0)?.remove(place);
+        if let ListKind::Keys(map) = self.list(id).kind {
+            self.remove_key(map, &item)?;
+        }
+        Ok(item)
     }
 
     fn pay_to_move(&mut self, items: usize) -> Outcome<()> {
@@ -112,15 +180,15 @@ impl Heap {
         Ok(None)
     }
 
-    fn contains_all(&mut self, id: ListId, other: ListId) -> Outcome<Value> {
+    pub fn contains_all(&mut self, id: ListId, other: ListId) -> Outcome<bool> {
         for place in 0..self.list(other).items.len() {
             self.pay(20)?;
             let item = self.list(other).items[place].clone();
             if self.position(id, &item)?.is_none() {
-                return Ok(Value::Boolean(false));
+                return Ok(false);
             }
         }
-        Ok(Value::Boolean(true))
+        Ok(true)
     }
 }
 

@@ -1,9 +1,9 @@
 //! The methods of maps and of their entries, as in Java's `Map` and `Map.Entry`.
 //!
 //! Keys are strings: a number as a key is the same as its text. `keySet`, `values` and `entrySet`
-//! return lists, which do not change with the map.
+//! return lists, which do not change with the map. So a loop over them may change the map.
 
-use crate::template::heap::{EntryId, Heap, MapId, Outcome, Value};
+use crate::template::heap::{Entry, EntryId, Heap, ListKind, MapId, Outcome, Value};
 use crate::template::tree::Text;
 
 impl Heap {
@@ -28,34 +28,56 @@ impl Heap {
                 present => Ok(present),
             },
             ("putAll", [Value::Map(other)]) => {
-                for place in 0..self.map(*other).len() {
-                    let (key, value) = self.member_at(*other, place)?;
-                    self.insert(id, key, value)?;
-                }
+                self.put_all(id, *other)?;
                 Ok(Value::Null)
             }
-            ("remove", [key]) => {
+            ("remove", [key]) => self.remove_key(id, key),
+            ("remove", [key, value]) => {
+                let is_present = self.has_entry(id, key, value)?;
+                if is_present {
+                    self.remove_key(id, key)?;
+                }
+                Ok(Value::Boolean(is_present))
+            }
+            ("replace", [key, value]) => {
                 let key = self.print(key)?;
-                let (map, budget) = self.map_mut(id)?;
-                Ok(map.remove(&key, budget)?.unwrap_or(Value::Null))
+                match self.member(id, &key)? {
+                    Some(_) => self.insert(id, key, value.clone()),
+                    None => Ok(Value::Null),
+                }
+            }
+            ("replace", [key, old, new]) => {
+                let is_present = self.has_entry(id, key, old)?;
+                if is_present {
+                    self.put(id, key, new)?;
+                }
+                Ok(Value::Boolean(is_present))
+            }
+            ("clone", []) => {
+                let copy = self.new_map()?;
+                self.put_all(copy, id)?;
+                Ok(Value::Map(copy))
             }
             ("clear", []) => {
                 self.map_mut(id)?.0.clear();
                 Ok(Value::Null)
             }
             ("keySet" | "values" | "entrySet", []) => self.view(id, name),
-            ("equals", [other]) => Ok(Value::Boolean(self.equals(&Value::Map(id), other, 0)?)),
-            ("toString", []) => self.print(&Value::Map(id)).map(Value::Text),
             _ => Ok(Value::Null),
         }
     }
 
-    pub fn call_entry(&mut self, id: EntryId, name: &str) -> Outcome<Value> {
-        let (key, value) = self.entry(id);
-        match name {
-            "key" | "getKey" => Ok(Value::Text(Text::clone(key))),
-            "value" | "getValue" => Ok(value.clone()),
-            "toString" => self.print(&Value::Entry(id)).map(Value::Text),
+    /// Null if there is no such method with such arguments.
+    pub fn call_entry(&mut self, id: EntryId, name: &str, arguments: &[Value]) -> Outcome<Value> {
+        let Entry { map, key, value } = self.entry(id).clone();
+        match (name, arguments) {
+            ("key" | "getKey", []) => Ok(Value::Text(key)),
+            ("value" | "getValue", []) => Ok(value),
+            ("setValue", [new]) => {
+                self.entry_mut(id).value = new.clone();
+                self.call_map(map, "replace", &[Value::Text(key), new.clone()])?;
+                Ok(value)
+            }
             _ => Ok(Value::Null),
         }
     }
@@ -75,6 +97,29 @@ impl Heap {
         self.pay(30)?;
         let (map, budget) = self.map_mut(id)?;
         Ok(map.insert(key, value, budget)?.unwrap_or(Value::Null))
+    }
+
+    fn put_all(&mut self, id: MapId, other: MapId) -> Outcome<()> {
+        for place in 0..self.map(other).len() {
+            let (key, value) = self.member_at(other, place)?;
+            self.insert(id, key, value)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the value that the key had.
+    pub fn remove_key(&mut self, id: MapId, key: &Value) -> Outcome<Value> {
+        let key = self.print(key)?;
+        let (map, budget) = self.map_mut(id)?;
+        Ok(map.remove(&key, budget)?.unwrap_or(Value::Null))
+    }
+
+    fn has_entry(&mut self, id: MapId, key: &Value, value: &Value) -> Outcome<bool> {
+        let key = self.print(key)?;
+        match self.member(id, &key)? {
+            Some(present) => self.equals(&present, value, 0),
+            None => Ok(false),
+        }
     }
 
     fn contains_value(&mut self, id: MapId, value: &Value) -> Outcome<Value> {
@@ -100,9 +145,10 @@ impl Heap {
             items.push(match name {
                 "keySet" => Value::Text(key),
                 "values" => value,
-                _ => self.new_entry(key, value)?,
+                _ => self.new_entry(Entry { map: id, key, value })?,
             });
         }
-        self.new_list(items)
+        let kind = if name == "keySet" { ListKind::Keys(id) } else { ListKind::Plain };
+        self.new_list_of_kind(items, kind)
     }
 }

@@ -8,6 +8,9 @@
 //! text ──parse──▶ Template ──render(Source, Dialect, Limits)──▶ text
 //! ```
 //!
+//! The results are those of Velocity in Java, which `tests/java` checks. `docs/templates.md` lists
+//! the differences that remain, and [`Template::flaws`] finds those that a template's text shows.
+//!
 //! Invariants:
 //!
 //! * No template can panic, run forever or use unlimited memory: see [`Limits`].
@@ -20,13 +23,20 @@
 //! the text unchanged; lookaround and backreferences in regular expressions, which could take
 //! exponential time.
 
+mod conditions;
+mod equality;
 mod evaluate;
 mod flaws;
+mod format;
 mod heap;
 mod json;
 mod lists;
+mod loops;
 mod maps;
+mod methods;
+mod number_methods;
 mod numbers;
+mod operators;
 mod ordered_map;
 mod parse;
 mod parse_expression;
@@ -36,8 +46,10 @@ mod strings;
 mod texts;
 mod to_string;
 mod tree;
+mod unicode;
 mod utilities;
 mod variables;
+mod walk;
 
 #[cfg(test)]
 mod tests;
@@ -48,6 +60,7 @@ use crate::budget::{Budget, OverBudget};
 use crate::event::fields::Fields;
 use crate::route::jsonpath::PathFault;
 use crate::template::evaluate::Evaluator;
+pub use crate::template::flaws::{Difference, Flaw, FlawKind};
 use crate::template::readings::Sharing;
 pub use crate::template::tree::Position;
 
@@ -57,6 +70,8 @@ pub const TEMPLATE_BYTES_MAX: usize = 300 * 1024;
 #[derive(Debug, PartialEq)]
 pub struct Template {
     nodes: tree::Block,
+    /// A difference from Velocity that the parser has noticed, and that the tree does not show.
+    syntax_flaw: Option<Flaw>,
 }
 
 /// The values of a template's variables.
@@ -92,19 +107,17 @@ pub struct Overrides {
     pub path: Vec<(String, String)>,
 }
 
-/// Determines which values are true, and what an undefined reference prints.
+/// Determines what a reference without a value is. In both dialects, it prints nothing, equals
+/// `""`, and is true like everything except `false`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Dialect {
-    /// As recorded from API Gateway: undefined and null values behave much like an empty string.
-    /// They print nothing, equal `""` and are true, like everything except `false`.
+    /// It is an empty string, as in API Gateway. So after `#set($role = $missing)`, the condition
+    /// `$role.equals("admin")` is false.
     #[default]
     ApiGateway,
-    /// As in releases up to 0.8.0: a missing value stays null, and so does the result of its
-    /// methods. Null prints nothing, equals `""` and is true.
+    /// It is null, as in releases up to 0.8.0. Each method of null yields null again, so the same
+    /// condition is true.
     Legacy,
-    /// As documented for Velocity: an undefined reference prints its own source, unless it is
-    /// silent (`$!`). Undefined, null, empty and zero values are false.
-    Velocity,
 }
 
 /// Limits beyond which rendering fails.
@@ -205,12 +218,17 @@ impl Template {
             let at = Position { line: 1, column: 1 };
             return Err(ParseError { at, why: ParseFault::TooLong });
         }
-        parse::parse(text).map(|nodes| Template { nodes })
+        let (nodes, syntax_flaw) = parse::parse(text)?;
+        Ok(Template { nodes, syntax_flaw })
     }
 
-    /// The first error that is certain, if rendering gets to its place.
-    pub fn flaw(&self) -> Option<RenderError> {
-        flaws::in_block(&self.nodes)
+    /// Finds what the template's author should be warned of, in the order of the text.
+    pub fn flaws(&self) -> Vec<Flaw> {
+        let mut flaws = flaws::find(&self.nodes);
+        flaws.extend(self.syntax_flaw.clone());
+        flaws.sort_by_key(|flaw| flaw.at);
+        flaws.dedup();
+        flaws
     }
 
     pub fn render(

@@ -3,8 +3,28 @@
 use std::cmp::Ordering;
 
 use crate::template::RenderFault;
-use crate::template::heap::{Outcome, Value};
+use crate::template::heap::{Heap, Outcome, Value};
 use crate::template::tree::Operator;
+
+/// Jayway's JSON parser keeps all digits of a decimal that is written with more characters.
+const DOUBLE_CHARACTERS_MAX: usize = 18;
+
+impl Heap {
+    /// Converts a number from JSON. One that is too large for a double stays a string.
+    pub fn json_number(&mut self, written: &str) -> Outcome<Value> {
+        self.pay(steps_to_parse(written))?;
+        if let Ok(integer) = written.parse() {
+            return Ok(Value::Integer(integer));
+        }
+        match written.parse::<f64>() {
+            Ok(number) if number.is_finite() && written.len() > DOUBLE_CHARACTERS_MAX => {
+                Ok(Value::LongDecimal(number, self.string(&big_decimal_text(written))?))
+            }
+            Ok(number) if number.is_finite() => Ok(Value::Decimal(number)),
+            Ok(_) | Err(_) => self.text(written),
+        }
+    }
+}
 
 /// Returns None if the values cannot be compared.
 pub(super) fn compare(left: &Value, right: &Value) -> Option<Ordering> {
@@ -60,7 +80,7 @@ fn calculate_integer(operator: Operator, left: i128, right: i128) -> Outcome<Val
 
 pub(super) fn negate(value: &Value) -> Outcome<Value> {
     match value {
-        Value::Decimal(number) => Ok(Value::Decimal(-number)),
+        Value::Decimal(number) | Value::LongDecimal(number, _) => Ok(Value::Decimal(-number)),
         other => calculate(Operator::Subtract, &Value::Integer(0), other),
     }
 }
@@ -87,37 +107,49 @@ pub(super) fn steps_to_parse(text: &str) -> usize {
     10 * text.len() + if is_exact { 0 } else { 2000 }
 }
 
-/// Parses a number like Java's `parseInt` and `parseDouble`. None if it is invalid.
-pub(super) fn parse(text: &str) -> Option<Value> {
-    if let Ok(integer) = text.parse() {
-        return Some(Value::Integer(integer));
+/// Writes a number from JSON like Java's `BigDecimal`: with all its digits, and with an exponent
+/// only if it is below a millionth, or if its last digit is left of the units.
+fn big_decimal_text(written: &str) -> String {
+    let (mantissa, exponent) = written.split_once(['e', 'E']).unwrap_or((written, "0"));
+    let Ok(exponent) = exponent.parse::<i32>() else { return written.to_owned() };
+    let unsigned = mantissa.trim_start_matches('-');
+    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
+    let all_digits = format!("{whole}{fraction}");
+    let (sign, digits) = match all_digits.trim_start_matches('0') {
+        "" => ("", "0"),
+        digits => (&mantissa[..mantissa.len() - unsigned.len()], digits),
+    };
+
+    let digits_after_point = fraction.len() as i64 - i64::from(exponent);
+    let digits_before_point = digits.len() as i64 - digits_after_point;
+    if digits_after_point < 0 || digits_before_point < -5 {
+        let (first, others) = digits.split_at(1);
+        let point = if others.is_empty() { "" } else { "." };
+        return format!("{sign}{first}{point}{others}E{:+}", digits_before_point - 1);
     }
-    let number = text.trim().parse::<f64>().ok().filter(|number| number.is_finite());
-    number.map(Value::Decimal)
+    if digits_before_point <= 0 {
+        let zeros = "0".repeat(digits_before_point.unsigned_abs() as usize);
+        return format!("{sign}0.{zeros}{digits}");
+    }
+    let (whole, fraction) = digits.split_at(digits_before_point as usize);
+    let point = if fraction.is_empty() { "" } else { "." };
+    format!("{sign}{whole}{point}{fraction}")
 }
 
-/// Calls a method of a number. None if there is no such method.
-pub(super) fn call(value: &Value, name: &str, arguments: &[Value]) -> Option<Value> {
-    let number = decimal(value)?;
-    match (name, arguments) {
-        ("intValue" | "longValue", []) => Some(match value {
-            Value::Integer(integer) => Value::Integer(*integer),
-            // Saturates, as Java does.
-            _ => Value::Integer(number as i128),
-        }),
-        ("doubleValue" | "floatValue", []) => Some(Value::Decimal(number)),
-        // These are static in Java, so they can be called on any number.
-        ("parseInt" | "parseLong" | "parseDouble" | "valueOf", [Value::Text(text)]) => parse(text),
-        ("compareTo", [other]) => compare(value, other).map(|order| Value::Integer(order as i128)),
-        _ => None,
-    }
-}
-
-fn decimal(value: &Value) -> Option<f64> {
+/// The value of any number as a double.
+pub(super) fn decimal(value: &Value) -> Option<f64> {
     match value {
         Value::Integer(number) => Some(*number as f64),
-        Value::Decimal(number) => Some(*number),
+        Value::Decimal(number) | Value::LongDecimal(number, _) => Some(*number),
         _ => None,
+    }
+}
+
+/// The value of any number without its fraction.
+pub(super) fn truncated(value: &Value) -> Option<i128> {
+    match value {
+        Value::Integer(number) => Some(*number),
+        other => decimal(other).map(|number| number as i128),
     }
 }
 

@@ -5,17 +5,23 @@
 //! * The tree nests no deeper than [`DEPTH_MAX`] squared, however a template is written.
 //! * A backslash is special only before an active reference or directive, which it escapes. Two
 //!   backslashes there result in one.
-//! * Spaces and the line break after a directive belong to the directive. Text before it does not.
+//! * Spaces and the line break after a directive belong to the directive.
+//! * Text before `#set` is dropped if it has only spaces and tabs, without a line break.
 //! * An unknown `#name(…)` is text, including the content of its parentheses.
 
+use crate::template::flaws::{Difference, Flaw, FlawKind};
 use crate::template::tree::{Block, Expression, Node, Position, Reference};
 use crate::template::{ParseError, ParseFault};
 
 /// Maximum nesting of blocks, parentheses, brackets, quotes and operators.
 pub(super) const DEPTH_MAX: u32 = 64;
 
+/// The longest reference that can follow a backslash, or be the argument of `#break`.
+const LOOKAHEAD_BYTES_MAX: usize = 256;
+
 pub(super) type At<T> = Result<T, ParseError>;
 
+#[derive(Clone)]
 pub(super) struct Parser<'a> {
     pub(super) text: &'a str,
     pub(super) at: usize,
@@ -24,6 +30,11 @@ pub(super) struct Parser<'a> {
     known: (usize, Position),
     /// Where the quotes begin, if the text is in quotes.
     quotes_at: Option<Position>,
+    /// Whether an error only makes another parser go back. Attempts do not nest, because each
+    /// level would double the work.
+    is_attempt: bool,
+    /// The first place at which Velocity reads the text differently. The tree does not show it.
+    difference: Option<Flaw>,
 }
 
 /// The end of a block.
@@ -50,13 +61,27 @@ enum Directive {
     Stop,
 }
 
-pub(super) fn parse(text: &str) -> At<Block> {
+/// Returns the tree, and the first place at which Velocity reads the text differently.
+pub(super) fn parse(text: &str) -> At<(Block, Option<Flaw>)> {
     let start = Position { line: 1, column: 1 };
-    Parser { text, at: 0, depth: 0, known: (0, start), quotes_at: None }.whole()
+    let mut parser = Parser::new(text, start);
+    Ok((parser.whole()?, parser.difference))
 }
 
 impl<'a> Parser<'a> {
-    fn whole(mut self) -> At<Block> {
+    fn new(text: &'a str, start: Position) -> Parser<'a> {
+        Parser {
+            text,
+            at: 0,
+            depth: 0,
+            known: (0, start),
+            quotes_at: None,
+            is_attempt: false,
+            difference: None,
+        }
+    }
+
+    fn whole(&mut self) -> At<Block> {
         let (block, ending) = self.block()?;
         match ending {
             Ending::Text => Ok(block),
@@ -68,9 +93,16 @@ impl<'a> Parser<'a> {
     pub(super) fn within(&mut self, at: Position, text: &str) -> At<Block> {
         let depth = self.depth;
         self.descend()?;
-        let inner = Parser { text, at: 0, depth: self.depth, known: (0, at), quotes_at: Some(at) };
+        let mut inner = Parser {
+            depth: self.depth,
+            quotes_at: Some(at),
+            is_attempt: self.is_attempt,
+            ..Parser::new(text, at)
+        };
         self.depth = depth;
-        inner.whole()
+        let block = inner.whole()?;
+        self.difference = self.difference.take().or(inner.difference);
+        Ok(block)
     }
 
     fn block(&mut self) -> At<(Block, Ending)> {
@@ -80,17 +112,10 @@ impl<'a> Parser<'a> {
         let mut plain = String::new();
         let ending = loop {
             let start = self.at;
-            let rest = self.rest();
-            let length = rest.find(['$', '#', '\\']).unwrap_or(rest.len());
-            plain.push_str(&rest[..length]);
-            self.at += length;
+            self.text_before_sign(&mut plain);
             let node = match self.peek() {
                 None => break Ending::Text,
-                Some('\\') => {
-                    self.backslashes(&mut plain);
-                    None
-                }
-                Some('$') => self.reference()?.map(Node::Reference),
+                Some('$' | '\\') => self.signs(&mut plain)?,
                 Some(_) => match self.directive()? {
                     Some(Directive::End) => break Ending::End,
                     Some(Directive::Else) => break Ending::Else,
@@ -105,10 +130,6 @@ impl<'a> Parser<'a> {
             if let Some(node) = node {
                 end_text(&mut plain, &mut nodes);
                 nodes.push(node);
-            } else if self.at == start + length && length < rest.len() {
-                // A dollar or number sign without a special meaning.
-                plain.push_str(&rest[length..=length]);
-                self.at += 1;
             }
             debug_assert!(self.at > start, "the parser does not advance");
             debug_assert!(self.depth > depth, "a block does not count as nesting");
@@ -118,31 +139,122 @@ impl<'a> Parser<'a> {
         Ok((nodes.into(), ending))
     }
 
-    /// Reads backslashes, and halves their number where they are special.
-    fn backslashes(&mut self, plain: &mut String) {
-        let count = self.rest().bytes().take_while(|byte| *byte == b'\\').count();
-        let run = &self.rest()[..count];
-        self.at += count;
-        if !self.is_meant() {
-            plain.push_str(run);
-            return;
-        }
-        plain.push_str(&run[..count / 2]);
-        if count % 2 == 1 {
-            plain.push_str(&self.rest()[..1]);
-            self.at += 1;
+    /// Reads the text up to the next character that can have a special meaning.
+    fn text_before_sign(&mut self, plain: &mut String) {
+        let rest = self.rest();
+        let (text, after) = rest.split_at(rest.find(['$', '#', '\\']).unwrap_or(rest.len()));
+        self.at += text.len();
+
+        let is_before_set = matches!(directive_of(after), Some((Directive::Set, _)));
+        if !(is_before_set && text.trim_start_matches([' ', '\t']).is_empty()) {
+            plain.push_str(text);
         }
     }
 
-    /// Whether a reference or a directive begins here.
-    fn is_meant(&self) -> bool {
+    /// Reads a run of dollar signs and backslashes, and the reference that follows it, if any.
+    ///
+    /// Only the backslashes at the beginning of the run are special. An odd number of them escapes
+    /// the reference or the directive that follows.
+    fn signs(&mut self, plain: &mut String) -> At<Option<Node>> {
         let rest = self.rest();
-        if let Some(behind) = rest.strip_prefix('$') {
-            let behind = behind.strip_prefix('!').unwrap_or(behind);
-            let behind = behind.strip_prefix('{').unwrap_or(behind);
-            return behind.starts_with(begins_name);
+        let run = &rest[..rest.len() - rest.trim_start_matches(['$', '\\']).len()];
+        let backslashes = run.len() - run.trim_start_matches('\\').len();
+        let is_escaped = backslashes % 2 == 1;
+
+        if run.ends_with('$') && begins_reference(&rest[run.len() - 1..]) {
+            plain.push_str(&run[..backslashes / 2]);
+            self.at += run.len() - 1;
+            if is_escaped {
+                self.escaped_reference(plain);
+                return Ok(None);
+            }
+            plain.push_str(&run[backslashes..run.len() - 1]);
+            return self.printed_reference();
         }
-        directive_of(rest).is_some()
+
+        let at = self.position();
+        self.at += run.len();
+        let next = self.rest();
+        let is_before_directive = directive_of(next.trim_start_matches([' ', '\t'])).is_some();
+        if run.ends_with('$') && is_before_directive
+            || run.ends_with("$\\") && next.starts_with('!')
+        {
+            self.note_difference(at, Difference::AdjacentCharacters);
+        }
+        let backslashes = run.len() - run.trim_end_matches('\\').len();
+        match directive_of(self.rest()) {
+            // Velocity does not halve an even number of backslashes before `#set`.
+            Some((Directive::Set, _)) if backslashes.is_multiple_of(2) => plain.push_str(run),
+            Some((_, length)) => {
+                plain.push_str(&run[..run.len() - backslashes.div_ceil(2)]);
+                if backslashes % 2 == 1 {
+                    plain.push_str(&self.rest()[..length]);
+                    self.at += length;
+                }
+            }
+            None => {
+                plain.push_str(run);
+                // An escaped name that is no directive stays text, and has no arguments.
+                if backslashes % 2 == 1
+                    && self
+                        .rest()
+                        .strip_prefix('#')
+                        .is_some_and(|name| name.starts_with(begins_name))
+                {
+                    self.at += 1;
+                    plain.push('#');
+                    plain.push_str(self.name().unwrap_or_default());
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn printed_reference(&mut self) -> At<Option<Node>> {
+        let Some(reference) = self.reference()? else { return Ok(None) };
+        // Velocity reads on as if the reference went on, unless a bracket has ended it.
+        let is_open = !self.text[..self.at].ends_with(['}', ')', ']']);
+        let next = self.rest();
+        let is_before_comment = next.starts_with("##") && !reference.steps.is_empty();
+        let is_before_braces =
+            next.strip_prefix('{').is_some_and(|name| name.starts_with(begins_name));
+        if is_open && (is_before_comment || is_before_braces) {
+            self.note_difference(reference.at, Difference::AdjacentCharacters);
+        }
+        Ok(Some(Node::Reference(reference)))
+    }
+
+    /// Reads a reference after a backslash as text. If it is malformed, that is only its dollar
+    /// sign.
+    fn escaped_reference(&mut self, plain: &mut String) {
+        let start = self.at;
+        if self.optional_reference().is_none() {
+            self.at += 1;
+        }
+        plain.push_str(&self.text[start..self.at]);
+    }
+
+    fn note_difference(&mut self, at: Position, difference: Difference) {
+        self.difference.get_or_insert(Flaw { at, kind: FlawKind::Differs(difference) });
+    }
+
+    /// Parses the reference that begins here. Returns `None`, without moving, if there is no valid
+    /// one.
+    ///
+    /// It looks only a short way ahead. Otherwise, a template with many malformed references would
+    /// take quadratic time.
+    fn optional_reference(&mut self) -> Option<Reference> {
+        let text = self.text;
+        if self.is_attempt || !begins_reference(self.rest()) {
+            return None;
+        }
+        // Each attempt then counts lines and columns only from here.
+        self.position();
+        let end = text.floor_char_boundary(self.at + LOOKAHEAD_BYTES_MAX);
+        let mut attempt = Parser { text: &text[..end], is_attempt: true, ..self.clone() };
+        let reference = attempt.reference().ok()??;
+        self.at = attempt.at;
+        Some(reference)
     }
 
     /// Moves past the name of a directive, if there is one here. `#else` and `#end` also end their
@@ -183,12 +295,23 @@ impl<'a> Parser<'a> {
                 self.body()?;
                 Ok(None)
             }
-            Directive::Break => Ok(Some(Node::Break)),
+            Directive::Break => Ok(Some(Node::Break(self.scope_to_break()))),
             Directive::Stop => Ok(Some(Node::Stop)),
             Directive::Else | Directive::ElseIf | Directive::End => {
                 Err(self.fault(ParseFault::Stray))
             }
         }
+    }
+
+    /// Parses the argument in `#break($foreach.parent)`. Text after `#break` is never rendered, so
+    /// the closing parenthesis can stay unread.
+    fn scope_to_break(&mut self) -> Option<Reference> {
+        self.skip_space();
+        if !self.take("(") {
+            return None;
+        }
+        self.skip_space();
+        self.optional_reference()
     }
 
     fn set(&mut self) -> At<Node> {
@@ -284,7 +407,8 @@ impl<'a> Parser<'a> {
     fn not_a_directive(&mut self, plain: &mut String) -> At<()> {
         let (start, at) = (self.at, self.position());
         if self.take("##") {
-            self.at += self.rest().find('\n').map_or(self.rest().len(), |length| length + 1);
+            self.at += self.rest().find(['\n', '\r']).unwrap_or(self.rest().len());
+            self.end_line();
         } else if self.take("#*") {
             self.skip_behind("*#", at)?;
         } else if self.take("#[[") {
@@ -293,12 +417,26 @@ impl<'a> Parser<'a> {
             plain.push_str(&self.text[inside..self.at - 3]);
         } else {
             self.at += 1;
-            if self.name().is_some() && self.peek() == Some('(') {
-                self.skip_parentheses()?;
-                plain.push_str(&self.text[start..self.at]);
-            } else {
-                self.at = start;
-            }
+            self.unknown_directive(at)?;
+            plain.push_str(&self.text[start..self.at]);
+        }
+        Ok(())
+    }
+
+    /// Moves past the name or the number after a number sign, and past the arguments of a name.
+    /// Velocity does not take these for text, so spaces between them and `#set` are dropped.
+    fn unknown_directive(&mut self, at: Position) -> At<()> {
+        if self.name().is_none() {
+            self.at += self.rest().bytes().take_while(u8::is_ascii_digit).count();
+            return Ok(());
+        }
+        if self.peek() == Some('(') {
+            self.skip_parentheses()?;
+            self.end_line();
+            return Ok(());
+        }
+        if self.rest().trim_start_matches([' ', '\t']).starts_with("($") {
+            self.note_difference(at, Difference::ArgumentsAfterSpace);
         }
         Ok(())
     }
@@ -449,6 +587,13 @@ fn directive_of(text: &str) -> Option<(Directive, usize)> {
         _ => return None,
     };
     Some((directive, length))
+}
+
+fn begins_reference(text: &str) -> bool {
+    let Some(rest) = text.strip_prefix('$') else { return false };
+    let rest = rest.strip_prefix('!').unwrap_or(rest);
+    let rest = rest.strip_prefix('{').unwrap_or(rest);
+    rest.starts_with(begins_name)
 }
 
 fn letters(text: &str) -> &str {

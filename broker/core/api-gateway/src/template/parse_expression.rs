@@ -48,7 +48,8 @@ impl Parser<'_> {
     pub(super) fn reference(&mut self) -> At<Option<Reference>> {
         let (start, at) = (self.at, self.position());
         self.at += 1;
-        let is_silent = self.take("!");
+        // A missing value prints nothing anyway, so `$!` means the same as `$`.
+        self.take("!");
         let is_braced = self.take("{");
         let Some(name) = self.name() else {
             self.at = start;
@@ -59,8 +60,7 @@ impl Parser<'_> {
         if is_braced && !self.take("}") {
             return Err(self.fault_at(at, ParseFault::Unclosed("}")));
         }
-        let source = self.text[start..self.at].into();
-        Ok(Some(Reference { at, source, is_silent, name, steps }))
+        Ok(Some(Reference { at, name, steps }))
     }
 
     fn steps(&mut self) -> At<Box<[Step]>> {
@@ -238,24 +238,29 @@ impl Parser<'_> {
         }
     }
 
-    /// Backslashes are not special in quotes. A quote is escaped by doubling it.
+    /// Parses a string. A quote in it is escaped by doubling it. The only escape with a backslash
+    /// is `\uXXXX`, in double quotes.
     fn quoted(&mut self, quote: char) -> At<ExpressionKind> {
         let at = self.position();
         self.at += 1;
-        let mut content = String::new();
+        let start = self.at;
         loop {
             let Some(length) = self.rest().find(quote) else {
                 return Err(self.fault_at(at, ParseFault::Unquoted));
             };
-            content.push_str(&self.rest()[..length]);
             self.at += length + 1;
             if self.peek() != Some(quote) {
                 break;
             }
-            content.push(quote);
             self.at += 1;
         }
-        if quote == '\'' || !content.contains(['$', '#']) {
+        let written = &self.text[start..self.at - 1];
+
+        if quote == '\'' {
+            return Ok(ExpressionKind::Text(written.replace("''", "'").into()));
+        }
+        let content = decode_unicode_escapes(written).replace("\"\"", "\"");
+        if !written.contains(['$', '#']) {
             return Ok(ExpressionKind::Text(content.into()));
         }
         Ok(ExpressionKind::Interpolated(self.within(at, &content)?))
@@ -263,24 +268,50 @@ impl Parser<'_> {
 
     fn number(&mut self) -> At<ExpressionKind> {
         let rest = self.rest();
-        let digits = |text: &str| text.bytes().take_while(u8::is_ascii_digit).count();
-        let whole = digits(rest);
-        let fraction = rest[whole..].strip_prefix('.').map_or(0, digits);
-        if fraction == 0 {
-            // A range may follow, as in `1..3`.
-            let integer = rest[..whole].parse().map_err(|_| self.fault(ParseFault::Number))?;
-            self.at += whole;
-            return Ok(ExpressionKind::Integer(integer));
+        let whole = leading_digits(rest);
+        let mut length = whole;
+        // Two dots begin a range, as in `1..3`.
+        if rest[length..].starts_with('.') && !rest[length..].starts_with("..") {
+            length += 1 + leading_digits(&rest[length + 1..]);
         }
-        let mut length = whole + 1 + fraction;
         if let Some(exponent) = rest[length..].strip_prefix(['e', 'E']) {
             let sign = usize::from(exponent.starts_with(['+', '-']));
-            let count = digits(&exponent[sign..]);
-            length += if count > 0 { 1 + sign + count } else { 0 };
+            let digits = leading_digits(&exponent[sign..]);
+            if digits > 0 {
+                length += 1 + sign + digits;
+            }
         }
-        let decimal = rest[..length].parse::<f64>().ok().filter(|number| number.is_finite());
-        let decimal = decimal.ok_or_else(|| self.fault(ParseFault::Number))?;
+
+        let written = &rest[..length];
+        let kind = if length == whole {
+            written.parse().ok().map(ExpressionKind::Integer)
+        } else {
+            let decimal = written.parse::<f64>().ok().filter(|number| number.is_finite());
+            decimal.map(ExpressionKind::Decimal)
+        };
+        let kind = kind.ok_or_else(|| self.fault(ParseFault::Number))?;
         self.at += length;
-        Ok(ExpressionKind::Decimal(decimal))
+        Ok(kind)
     }
+}
+
+fn leading_digits(text: &str) -> usize {
+    text.bytes().take_while(u8::is_ascii_digit).count()
+}
+
+/// Replaces each `\uXXXX` with its UTF-16 unit. A `\u` without four hexadecimal digits stays.
+fn decode_unicode_escapes(text: &str) -> String {
+    let mut parts = text.split("\\u");
+    let mut units: Vec<u16> = parts.next().unwrap_or_default().encode_utf16().collect();
+    for part in parts {
+        let digits = part.get(..4).filter(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
+        match digits.and_then(|digits| u16::from_str_radix(digits, 16).ok()) {
+            Some(unit) => {
+                units.push(unit);
+                units.extend(part[4..].encode_utf16());
+            }
+            None => units.extend("\\u".encode_utf16().chain(part.encode_utf16())),
+        }
+    }
+    String::from_utf16_lossy(&units)
 }

@@ -10,7 +10,7 @@
 //! objects from JSON like Java's maps.
 
 use crate::template::RenderFault;
-use crate::template::heap::{DEPTH_MAX, Heap, ListId, Outcome, Value};
+use crate::template::heap::{DEPTH_MAX, Entry, Heap, ListId, ListKind, Outcome, Value};
 use crate::template::numbers::decimal_text;
 use crate::template::tree::Text;
 
@@ -44,8 +44,10 @@ impl Heap {
                 self.pay(DECIMAL_STEPS)?;
                 self.append(out, &decimal_text(*number))
             }
-            Value::Text(text) => self.append(out, text),
-            Value::List(id) if self.list(*id).is_json => self.print_json(out, value, depth),
+            Value::Text(text) | Value::LongDecimal(_, text) => self.append(out, text),
+            Value::List(id) if self.list(*id).kind == ListKind::Json => {
+                self.print_json(out, value, depth)
+            }
             Value::List(id) => self
                 .separated(out, *id, ", ", |heap, out, item| heap.print_into(out, item, depth + 1)),
             Value::Map(id) => {
@@ -60,13 +62,16 @@ impl Heap {
                 self.append(out, "}")
             }
             Value::Entry(id) => {
-                let (key, value) = self.entry(*id).clone();
+                let Entry { key, value, .. } = self.entry(*id).clone();
                 self.append(out, &key)?;
                 self.append(out, "=")?;
                 self.print_into(out, &value, depth + 1)
             }
-            // The text of these values is unspecified.
-            Value::Input | Value::Utilities | Value::Loop(_) | Value::Block(_) => Ok(()),
+            Value::Class(name) => self.append(out, &format!("class {name}")),
+            // In Java, `$foreach` is an empty map.
+            Value::Loop(_) => self.append(out, "{}"),
+            // The evaluator renders blocks. The text of the others is unspecified.
+            Value::Input | Value::Utilities | Value::Block(_) => Ok(()),
         }
     }
 
@@ -76,7 +81,7 @@ impl Heap {
         }
         match value {
             Value::Null => self.append(out, "null"),
-            Value::Boolean(_) | Value::Integer(_) | Value::Decimal(_) => {
+            Value::Boolean(_) | Value::Integer(_) | Value::Decimal(_) | Value::LongDecimal(..) => {
                 self.print_into(out, value, depth)
             }
             Value::Text(text) => self.append_quoted(out, text),
@@ -97,7 +102,8 @@ impl Heap {
             | Value::Input
             | Value::Utilities
             | Value::Loop(_)
-            | Value::Block(_) => {
+            | Value::Block(_)
+            | Value::Class(_) => {
                 let text = self.print(value)?;
                 self.append_quoted(out, &text)
             }

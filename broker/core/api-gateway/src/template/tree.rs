@@ -32,17 +32,14 @@ pub(super) enum Node {
         name: Text,
         body: Block,
     },
-    Break,
+    /// Ends the loop that the argument names, or else the innermost loop or block.
+    Break(Option<Reference>),
     Stop,
 }
 
 #[derive(Debug, PartialEq)]
 pub(super) struct Reference {
     pub at: Position,
-    /// The source text, which an undefined reference prints in some dialects.
-    pub source: Box<str>,
-    /// Written `$!`.
-    pub is_silent: bool,
     pub name: Text,
     pub steps: Box<[Step]>,
 }
@@ -103,6 +100,10 @@ pub struct Position {
 }
 
 impl Operator {
+    pub fn is_arithmetic(self) -> bool {
+        self.precedence() >= Operator::Add.precedence()
+    }
+
     /// Operators that bind tighter have a larger number.
     pub fn precedence(self) -> u8 {
         match self {

@@ -60,7 +60,7 @@ fn escape_java_script(text: &str) -> String {
             '\n' => escaped.push_str("\\n"),
             '\r' => escaped.push_str("\\r"),
             '\t' => escaped.push_str("\\t"),
-            ' '..='~' => escaped.push(character),
+            ' '..='\u{7f}' => escaped.push(character),
             _ => {
                 let mut units = [0; 2];
                 for unit in character.encode_utf16(&mut units) {

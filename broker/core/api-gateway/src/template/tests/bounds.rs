@@ -197,9 +197,9 @@ proptest! {
     fn no_template_panics_or_runs_without_bound(
         pieces in prop::collection::vec(piece(), 0..40),
         body in prop_oneof![Just(BODY.to_owned()), "\\PC{0,20}"],
-        is_velocity: bool,
+        is_legacy: bool,
     ) {
-        let dialect = if is_velocity { Dialect::Velocity } else { Dialect::ApiGateway };
+        let dialect = if is_legacy { Dialect::Legacy } else { Dialect::ApiGateway };
         if Template::parse(&pieces.concat()).is_ok() {
             let rendered = try_render_body(&pieces.concat(), &body, dialect, SMALL);
             prop_assert!(rendered.map_or(0, |text| text.len()) <= SMALL.output_bytes_max);

@@ -39,20 +39,6 @@ fn undefined_values_act_like_empty_strings_in_api_gateway() {
 }
 
 #[test]
-fn undefined_values_are_false_and_print_their_source_in_velocity() {
-    for (template, text) in [
-        ("$x ${x.y} $!x|$!{x} $x.y(1)", "$x ${x.y} | $x.y(1)"),
-        ("#if($x)yes#else no#end", " no"),
-        ("#if('')yes#end#if(0)yes#end#if([])yes#end#if({})yes#end#if(0.0)yes#end", ""),
-        ("#if('a' && 1 && [1] && 0.1)yes#end", "yes"),
-        ("#if($x == '')same#end#if($x == $null)same#end", "same"),
-        ("#set($s = \"<$x>\")$s", "<$x>"),
-    ] {
-        assert_eq!(render_as(template, Dialect::Velocity), text, "{template}");
-    }
-}
-
-#[test]
 fn a_backslash_escapes_references_and_directives() {
     check(&[
         ("#set($a = 'foo')$a \\$a \\\\$a \\\\\\$a", "foo $a \\foo \\$a"),
@@ -81,17 +67,17 @@ fn operators_have_the_precedence_of_java() {
         ("#set($a = 4 > 2 + 5)$a", "false"),
         ("#set($a = (5 + 4) > 2)$a", "true"),
         ("#set($a = 10 - 3 - 2)$a", "5"),
-        ("#set($a = -3 + - 2)$a #set($b = 5 - -2)$b", "-5 7"),
-        ("#set($a = 100.0 / 50)$a #set($b = .5*.1)$b", "2.0 0.05"),
-        ("#set($a = 7 / 2)$a #set($b = 1 / 0)$b|", "3 |"),
-        ("#set($a = 'x' + 1 + 2)$a #set($b = 1 + 2 + 'x')$b", "x12 3x"),
+        ("#set($a = -3 + - 2)$a, #set($b = 5 - -2)$b", "-5, 7"),
+        ("#set($a = 100.0 / 50)$a, #set($b = .5*.1)$b", "2.0, 0.05"),
+        ("#set($a = 7 / 2)$a, #set($b = 1 / 0)$b|", "3, |"),
+        ("#set($a = 'x' + 1 + 2)$a, #set($b = 1 + 2 + 'x')$b", "x12, 3x"),
         ("#set($a = true || false && false)$a", "true"),
         ("#set($a = not false and !false)$a", "true"),
         ("#set($a = 1 lt 2 and 2 le 2 and 3 gt 2 and 3 ge 3 and 1 eq 1 and 1 ne 2)$a", "true"),
         ("#set($a = false or 1 == 1.0)$a", "true"),
-        ("#set($a = '1' == 1)$a #set($b = 'true' == true)$b", "true true"),
-        ("#set($a = 'a' < 'b')$a #set($b = $x > 1)$b", "false false"),
-        ("#set($a = [1, {'k': 2}] == [1, {'k': 2}])$a #set($b = [1] == [2])$b", "true false"),
+        ("#set($a = '1' == 1)$a, #set($b = 'true' == true)$b", "true, true"),
+        ("#set($a = 'a' < 'b')$a, #set($b = $x > 1)$b", "false, false"),
+        ("#set($a = [1, {'k': 2}] == [1, {'k': 2}])$a, #set($b = [1] == [2])$b", "true, false"),
     ]);
 }
 
@@ -108,7 +94,7 @@ fn only_double_quoted_strings_are_interpolated() {
     check(&[
         ("#set($n = 'x')#set($s = \"<$n${n}n $n.length()>\")$s", "<xxn 1>"),
         ("#set($n = 'x')#set($s = '<$n>')$s", "<$n>"),
-        ("#set($s = \"{\"\"a\"\": 2}\")$s #set($t = 'it''s')$t", "{\"a\": 2} it's"),
+        ("#set($s = \"{\"\"a\"\": 2}\")$s, #set($t = 'it''s')$t", "{\"a\": 2}, it's"),
         ("#set($s = \"\\\\\\\\bat\\\\nman\")$s", "\\\\\\\\bat\\\\nman"),
         ("#set($s = \"#if(true)a#{else}b#end\")$s", "a"),
         ("#set($s = \"two\nlines\")$s", "two\nlines"),
@@ -118,12 +104,12 @@ fn only_double_quoted_strings_are_interpolated() {
 #[test]
 fn lists_maps_and_ranges_are_supported() {
     check(&[
-        ("#set($l = [])$l #set($m = {})$m", "[] {}"),
-        ("#set($l = [1, 'a', \"b\", [true], $x])$l", "[1, a, b, [true], null]"),
+        ("#set($l = [])$l, #set($m = {})$m", "[], {}"),
+        ("#set($l = [1, 'a', \"b\", [true], $x])$l", "[1, a, b, [true], ]"),
         ("#set($m = {'b': 1, \"a\": 'x', 3: [1]})$m", "{b=1, a=x, 3=[1]}"),
         (
-            "#set($r = [1..3])$r #set($d = [2..-2])$d #set($n = 3)#foreach($i in [0..$n])$i#end",
-            "[1, 2, 3] [2, 1, 0, -1, -2] 0123",
+            "#set($r = [1..3])$r|#set($d = [2..-2])$d|#set($n = 3)#foreach($i in [0..$n])$i#end",
+            "[1, 2, 3]|[2, 1, 0, -1, -2]|0123",
         ),
         ("[1..3] {'a': 1}", "[1..3] {'a': 1}"),
         ("#set($m = {'a': 1})#set($m.b = 2)#set($m['c'] = 3)$m", "{a=1, b=2, c=3}"),
@@ -159,6 +145,7 @@ fn defined_blocks_are_rendered_where_they_are_used() {
     check(&[
         ("#define($d)$v#end#set($v = 1)$d#set($v = 2)$d", "12"),
         ("#define($d)hi#end$d()$d", "hi()hi"),
+        ("#define($d)hi#end#set($m = {'k': $d + '!'})$m #if($d == 'hi')same#end", "{k=hi!} same"),
         ("#define($d)$foreach.index#end#foreach($x in [1..3])$d#end", "012"),
         ("#define($d)a/b#end$util.escapeJavaScript($d) $d.length()", "a\\/b 3"),
     ]);
@@ -175,6 +162,24 @@ fn a_directive_includes_only_the_line_break_after_it() {
         ("#foreach($v in [1..2])\r\n$v\r\n#end\r\nx", "1\r\n2\r\nx"),
         ("b\n#foreach($v in [1])$v#end\n\nb", "b\n1\nb"),
         ("#define($d)$v#end\n#set($v = 'foo')\n$d\n", "foo\n"),
+    ]);
+}
+
+#[test]
+fn spaces_before_set_are_dropped_unless_they_end_a_text() {
+    check(&[
+        ("  #set($a = 1)\n\t#set($b = 2)\nAction=Publish", "Action=Publish"),
+        ("#set($a = 1)$a  #set($b = 2)$b", "12"),
+        ("a  #set($a = 1)b", "a  b"),
+    ]);
+}
+
+#[test]
+fn literals_are_those_of_velocity() {
+    check(&[
+        (r#"#set($s = "\u0022\ud83d\ude00 C:\users")$s"#, r#""😀 C:\users"#),
+        (r"#set($s = '\u0022')$s", r"\u0022"),
+        ("#set($l = [1e3, 2., .5])$l $l[-1]", "[1000.0, 2.0, 0.5] 0.5"),
     ]);
 }
 

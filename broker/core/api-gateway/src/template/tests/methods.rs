@@ -40,6 +40,33 @@ fn strings_have_the_methods_of_java() {
 }
 
 #[test]
+fn long_strings_beyond_ascii_have_the_positions_and_case_of_java() {
+    let text = format!("{0}É😀{0}İΣ", "Ab".repeat(100));
+    let set = format!("#set($s = '{text}')");
+    assert_eq!(
+        render(&format!("{set}$s.length() $s.indexOf('İ') $s.lastIndexOf('😀')")),
+        "405 403 201"
+    );
+    assert_eq!(
+        render(&format!("{set}$s.substring(199, 204) $s.substring(202, 204)")),
+        "bÉ😀A \u{fffd}A"
+    );
+    assert_eq!(render(&format!("{set}$s.toUpperCase()")), text.to_uppercase());
+    assert_eq!(render(&format!("{set}$s.toLowerCase()")), text.to_lowercase());
+}
+
+#[test]
+fn strings_are_formatted_as_in_java() {
+    check(&[
+        (
+            "#set($s = '')$s.format('%05d|%-3s|%,.2f|%x', 7, 'a', 1234.005, -1)",
+            "00007|a  |1,234.01|ffffffff",
+        ),
+        ("#set($s = '')<$s.format('%d', 'a')$s.format('%s')>", "<>"),
+    ]);
+}
+
+#[test]
 fn strings_are_split_as_in_java() {
     for (text, split) in [
         ("'a,b,,c,,'.split(',')", "[a, b, , c]"),
@@ -121,6 +148,7 @@ fn large_maps_keep_their_order_and_values_after_removals() {
 fn numbers_can_parse_strings() {
     check(&[
         ("#set($n = 0)$n.parseInt('12') $n.valueOf('1.5') $n.parseInt('x')|", "12 1.5 |"),
+        ("#set($n = 0.0)#set($e = $n.parseDouble('1999') / 100)$e|$n.parseInt('1.5')", "19.99|"),
         (
             "#set($n = 2.9)$n.intValue() $n.toString().length() $n.equals(2.9) $n.compareTo(3)",
             "2 3 true -1",
@@ -140,9 +168,8 @@ fn an_index_out_of_range_is_an_error() {
 }
 
 #[test]
-fn an_invalid_assignment_is_an_error() {
-    assert_eq!(fault("#set($x.y = 1)"), RenderFault::NotAssignable);
-    assert_eq!(fault("#set($x = 'a')#set($x[0] = 1)"), RenderFault::NotAssignable);
+fn an_assignment_without_a_place_does_nothing() {
+    check(&[("#set($x.y = 1)<$x>", "<>"), ("#set($x = 'a')#set($x[0] = 1)$x", "a")]);
     assert_eq!(fault("#set($x = {})#set($x.size() = 1)"), RenderFault::NotAssignable);
 }
 

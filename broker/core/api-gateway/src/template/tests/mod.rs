@@ -2,14 +2,16 @@
 //! results were recorded from API Gateway.
 
 mod bounds;
+mod flaws;
 mod language;
 mod methods;
+mod missing;
 mod variables;
 
 use std::collections::BTreeMap;
 
 use crate::event::fields::Fields;
-use crate::template::{Dialect, Limits, RenderFault, Source, Template};
+use crate::template::{Dialect, FlawKind, Limits, RenderFault, Source, Template};
 
 const BODY: &str = r#"{"action":"join","n":7,"f":1.50,"t":true,"none":null,
     "data":{"room":"r1","tags":["a","b"]},"list":[{"c":5},{"c":6}]}"#;
@@ -20,6 +22,10 @@ fn render(template: &str) -> String {
 
 fn render_as(template: &str, dialect: Dialect) -> String {
     try_render(template, dialect, Limits::default()).unwrap()
+}
+
+fn flaws(template: &str) -> Vec<FlawKind> {
+    Template::parse(template).unwrap().flaws().into_iter().map(|flaw| flaw.kind).collect()
 }
 
 fn fault(template: &str) -> RenderFault {

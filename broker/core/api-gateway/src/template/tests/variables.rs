@@ -36,13 +36,20 @@ fn input_path_returns_values_whose_arrays_print_as_json() {
 }
 
 #[test]
+fn a_long_decimal_keeps_its_digits() {
+    let body = "[0.12345678901234567890, 12345678901234567890e3, 1.50]";
+    let output = render_body("$input.path('$')", body);
+    assert_eq!(output, "[0.12345678901234567890,1.2345678901234567890E+22,1.5]");
+}
+
+#[test]
 fn each_result_of_input_path_behaves_like_a_fresh_copy() {
     let read = "$input.path('$.data.tags')";
     let change = "#set($v = $a.add(1))";
     check(&[
         (&format!("#set($a = {read}){change}$a {read}"), r#"["a","b",1] ["a","b"]"#),
         (&format!("#set($a = {read})#set($b = {read}){change}$a $b"), r#"["a","b",1] ["a","b"]"#),
-        (&format!("{read} #set($a = {read}){change}{read}"), r#"["a","b"] ["a","b"]"#),
+        (&format!("{read}|#set($a = {read}){change}{read}"), r#"["a","b"]|["a","b"]"#),
         (
             "#set($a = $input.path('$'))#set($b = $input.path('$'))#set($a.list[0].c = 0)$a.list $b.list",
             r#"[{"c":0},{"c":6}] [{"c":5},{"c":6}]"#,
