@@ -51,6 +51,8 @@ struct Analysis<'t> {
     scopes: Vec<BTreeSet<&'t str>>,
     /// The variables that have been set so far in this pass, in any branch.
     assigned: BTreeSet<&'t str>,
+    /// The variables that may get another value than a number.
+    non_numbers: BTreeSet<&'t str>,
     /// The number of loops and defined blocks around the current node.
     repetitions: usize,
     /// Whether a list or a map gets an item that differs. Any variable may refer to it.
@@ -65,6 +67,7 @@ pub(super) fn find_flaws(nodes: &[Node]) -> Vec<Flaw> {
     for pass in 1.. {
         if pass >= PASSES_MAX {
             analysis.variables.values_mut().for_each(|variable| *variable = Divergence::Any);
+            analysis.non_numbers.extend(analysis.variables.keys());
         }
         analysis.flaws.clear();
         analysis.assigned.clear();
@@ -115,6 +118,9 @@ impl<'t> Analysis<'t> {
                     _ => Divergence::Null,
                 };
                 self.learn(name, list_divergence.max(item));
+                if !matches!(list.kind, ExpressionKind::Range(..)) {
+                    self.learn_of_non_number(name);
+                }
                 self.repetitions += 1;
                 let output = self.block(body, Some(name));
                 self.repetitions -= 1;
@@ -125,6 +131,7 @@ impl<'t> Analysis<'t> {
                 let output = self.block(body, None);
                 self.repetitions -= 1;
                 self.assign(name, output);
+                self.learn_of_non_number(name);
                 Divergence::None
             }
             Node::Text(_) | Node::Break(_) | Node::Stop => Divergence::None,
@@ -146,6 +153,9 @@ impl<'t> Analysis<'t> {
             divergence = Divergence::Any;
         }
         self.assign(&target.name, divergence);
+        if !self.is_number(value) {
+            self.learn_of_non_number(&target.name);
+        }
     }
 
     fn assign(&mut self, name: &'t str, divergence: Divergence) {
@@ -162,6 +172,10 @@ impl<'t> Analysis<'t> {
             *known = divergence;
             self.has_learned = true;
         }
+    }
+
+    fn learn_of_non_number(&mut self, name: &'t str) {
+        self.has_learned |= self.non_numbers.insert(name);
     }
 
     fn learn_of_changed_collection(&mut self) {
@@ -236,17 +250,47 @@ impl<'t> Analysis<'t> {
             // An empty string turns an addition into a concatenation, unless it is one anyway.
             Operator::Add if is_string(left) || is_string(right) => only_any(larger),
             Operator::Add if larger == Divergence::Empty => Divergence::Any,
-            Operator::Divide | Operator::Remainder if !is_nonzero_constant(right) => {
-                calculated(larger.max(Divergence::Null))
+            _ if operator.is_arithmetic() => {
+                let is_division = matches!(operator, Operator::Divide | Operator::Remainder);
+                let has_result = self.is_number(left)
+                    && self.is_number(right)
+                    && (!is_division || is_nonzero_constant(right));
+                if has_result {
+                    calculated(larger)
+                } else {
+                    calculated(larger.max(Divergence::Null))
+                }
             }
-            _ if operator.is_arithmetic() => calculated(larger),
             // A calculation without a result equals an empty string only in one dialect.
             Operator::Equal | Operator::NotEqual
-                if sides.contains(&Divergence::Null) && !is_number(left) && !is_number(right) =>
+                if sides.contains(&Divergence::Null)
+                    && !is_constant_number(left)
+                    && !is_constant_number(right) =>
             {
                 Divergence::Any
             }
             _ => only_any(larger),
+        }
+    }
+
+    /// Whether the expression is a number if it has a value at all.
+    fn is_number(&self, expression: &Expression) -> bool {
+        match &expression.kind {
+            ExpressionKind::Integer(_) | ExpressionKind::Decimal(_) | ExpressionKind::Negate(_) => {
+                true
+            }
+            ExpressionKind::Binary(Operator::Add, left, right) => {
+                self.is_number(left) && self.is_number(right)
+            }
+            ExpressionKind::Binary(operator, ..) => operator.is_arithmetic(),
+            ExpressionKind::Reference(reference) => match reference.steps.last() {
+                None => !self.non_numbers.contains(&*reference.name),
+                Some(Step::Property(name) | Step::Method(name, _)) => {
+                    matches!(&**name, "count" | "index" | "indexOf" | "lastIndexOf" | "length")
+                }
+                Some(Step::Index(_)) => false,
+            },
+            _ => false,
         }
     }
 
@@ -376,7 +420,7 @@ fn is_string(expression: &Expression) -> bool {
     }
 }
 
-fn is_number(expression: &Expression) -> bool {
+fn is_constant_number(expression: &Expression) -> bool {
     matches!(expression.kind, ExpressionKind::Integer(_) | ExpressionKind::Decimal(_))
 }
 

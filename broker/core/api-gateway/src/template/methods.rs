@@ -67,7 +67,8 @@ pub(super) fn is_comparison(name: &str) -> bool {
 
 /// Whether the method can add, replace or remove an item of a list or a map.
 pub(super) fn changes_collection(name: &str) -> bool {
-    ["add", "put", "remove", "retain", "set"].iter().any(|prefix| name.starts_with(prefix))
+    let prefixes = ["add", "put", "remove", "retain", "set"];
+    name == "replace" || prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// The method that stands behind a property, such as `isEmpty` for `$list.empty`.

@@ -40,6 +40,7 @@ mod operators;
 mod ordered_map;
 mod parse;
 mod parse_expression;
+mod parse_text;
 mod patterns;
 mod readings;
 mod strings;

@@ -66,6 +66,7 @@ fn conditions_that_cannot_change_have_no_warning() {
         "#if($context.authorizer.role.equals('admin') == true)#end",
         "#set($l = $input.path('$.l'))#if($l.size() > 0)#end",
         "#foreach($i in $input.path('$.l'))#if($foreach.hasNext && $i.n % 2 == 0)#end#end",
+        "#set($n = 0)#foreach($i in [1..9])#set($n = $n + $i * 2)#if($n > 9)#end#end",
         "#if($input.body.contains($context.connectionId))#end",
     ] {
         assert_eq!(flaws(&format!("{ROLE}{template}")), [], "{template}");
