@@ -4,9 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use posthorn_base::text_file;
-use posthorn_runtime::tls::PEM_BYTES_MAX;
+use posthorn_runtime::tls::{BackendTls, PEM_BYTES_MAX, read_chain};
+use rustls::RootCertStore;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt as _;
 
@@ -95,12 +96,13 @@ impl ApiArguments {
             text_file::read_lossy(file, PEM_BYTES_MAX)
                 .map_err(|error| format!("{}: {error}", file.display()))
         };
-        let mut config =
-            ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(ca_file)?));
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(read_chain(ca_file).map_err(|error| error.to_string())?);
+        let mut config = ClientTlsConfig::new();
         if let (Some(cert_file), Some(key_file)) = (cert_file, key_file) {
             config = config.identity(Identity::from_pem(read(cert_file)?, read(key_file)?));
         }
-        endpoint.tls_config(config).map_err(fault)
+        endpoint.tls_config_with_verifier(config, BackendTls::trusting(roots)).map_err(fault)
     }
 
     /// Prints the error of a call, and returns the exit code.

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use posthorn_runtime::tls::{public_roots, read_roots};
+use posthorn_runtime::tls::{BackendTls, public_roots, read_roots};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
@@ -16,16 +16,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client configuration that trusts the authorities in a file, or by default those that browsers
 /// trust.
 pub(super) fn client_config(ca_file: Option<&Path>) -> Result<ClientConfig, String> {
-    let builder = ClientConfig::builder_with_provider(posthorn_runtime::tls::provider())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?;
-    let builder = match ca_file {
-        Some(file) => {
-            builder.with_root_certificates(read_roots(file).map_err(|error| error.to_string())?)
-        }
-        None => builder.with_root_certificates(public_roots()),
+    let roots = match ca_file {
+        Some(file) => read_roots(file).map_err(|error| error.to_string())?,
+        None => public_roots(),
     };
-    Ok(builder.with_no_client_auth())
+    Ok(BackendTls::trusting(roots).client_config())
 }
 
 /// The name that the server's certificate must contain. URLs put IPv6 addresses in brackets.

@@ -21,7 +21,7 @@ use opentelemetry_sdk::trace::{
 };
 use posthorn_config::traces::{TraceProtocol, TracingSettings};
 use posthorn_types::ids::{ClusterName, NodeId};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::RootCertStore;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{ClientTlsConfig, Endpoint};
@@ -29,6 +29,7 @@ use tracing::{info, warn};
 
 use crate::telemetry::metric_registry::{ByLabel, Registry, label};
 use crate::telemetry::spans;
+use crate::tls::BackendTls;
 
 /// Limit for spans that wait to be sent. Each has about 1 KiB.
 const SPANS_MAX: usize = 8192;
@@ -190,11 +191,12 @@ fn exporter_of(
     roots: RootCertStore,
 ) -> Result<SpanExporter, SpanExportError> {
     let failed = |error: &dyn std::fmt::Display| SpanExportError(error.to_string());
+    let tls = BackendTls::trusting(roots);
     let exporter = match settings.protocol {
         TraceProtocol::Grpc => {
-            let tls = ClientTlsConfig::new().trust_anchors(roots.roots);
             let endpoint = Endpoint::from(settings.endpoint.clone()).timeout(EXPORT_TIMEOUT);
-            let endpoint = endpoint.tls_config(tls).map_err(|error| failed(&error))?;
+            let endpoint = endpoint.tls_config_with_verifier(ClientTlsConfig::new(), tls);
+            let endpoint = endpoint.map_err(|error| failed(&error))?;
             SpanExporter::builder()
                 .with_tonic()
                 .with_protocol(Protocol::Grpc)
@@ -204,11 +206,8 @@ fn exporter_of(
                 .build()
         }
         TraceProtocol::Http => {
-            let provider = crate::tls::provider();
-            let tls = ClientConfig::builder_with_provider(provider);
-            let tls = tls.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
-            let tls = tls.with_root_certificates(roots).with_no_client_auth();
-            let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
+            let https =
+                HttpsConnectorBuilder::new().with_tls_config(tls.client_config()).https_or_http();
             let headers = settings.headers.iter().filter_map(|(name, value)| {
                 Some((name.to_string(), value.to_str().ok()?.to_owned()))
             });

@@ -19,6 +19,7 @@ use tracing::warn;
 use crate::tls::files::{
     FileError, check_replacement, first_expiry, read_chain, read_key, read_roots,
 };
+use crate::tls::self_signed::accept_trusted_authority;
 
 /// By default, it trusts no authority and has no certificate.
 #[derive(Debug)]
@@ -43,6 +44,14 @@ impl BackendTls {
         let tls = BackendTls { public_roots, ca_file, files, ..BackendTls::default() };
         tls.reload()?;
         Ok(Arc::new(tls))
+    }
+
+    /// Trusts only these authorities, and has no certificate. Commands and the export of traces use
+    /// it, so that they accept the same certificates as calls of backends.
+    pub fn trusting(roots: RootCertStore) -> Arc<BackendTls> {
+        let public_roots = roots.clone();
+        let roots = ArcSwap::from_pointee(roots);
+        Arc::new(BackendTls { public_roots, roots, ..BackendTls::default() })
     }
 
     pub fn client_config(self: &Arc<BackendTls>) -> ClientConfig {
@@ -107,20 +116,28 @@ impl Default for BackendTls {
     }
 }
 
-/// Makes the checks of rustls's own verifier, whose authorities cannot be replaced.
+/// Makes the checks of rustls's own verifier, whose authorities cannot be replaced. It also accepts
+/// a self-signed certificate that is trusted.
 impl ServerCertVerifier for BackendTls {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         between: &[CertificateDer<'_>],
         addressed: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let own = ParsedCertificate::try_from(own)?;
+        let parsed = ParsedCertificate::try_from(certificate)?;
         let roots = self.roots.load_full();
-        verify_server_cert_signed_by_trust_anchor(&own, &roots, between, now, self.algorithms.all)?;
-        verify_server_name(&own, addressed)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &roots,
+            between,
+            now,
+            self.algorithms.all,
+        )
+        .or_else(|error| accept_trusted_authority(certificate, &roots, error))?;
+        verify_server_name(&parsed, addressed)?;
         Ok(ServerCertVerified::assertion())
     }
 

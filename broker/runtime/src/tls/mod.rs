@@ -7,6 +7,7 @@ mod backends;
 mod certificates;
 mod files;
 mod peer;
+mod self_signed;
 mod server_stream;
 #[cfg(test)]
 mod tests;
