@@ -86,11 +86,12 @@ fn query(query: &str, without: Option<&str>) -> String {
     pairs.join("&")
 }
 
-/// The decoded parameters of a query. A `+` is not a space: SDKs write `%20`.
+/// The decoded parameters of a query. A `+` is a space, as it is in events. Otherwise a caller
+/// could replace a signed `%2B` with it, and so change what the backend gets.
 pub(super) fn pairs_of(query: &str) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
     query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (decode(name), decode(value))
+        (decode(&name.replace('+', " ")), decode(&value.replace('+', " ")))
     })
 }
 
@@ -189,7 +190,8 @@ mod tests {
 
     #[test]
     fn query_parameters_are_encoded_and_sorted() {
-        assert_eq!(query("b=2&a=%7e&b=1&&c&A=+", None), "A=%2B&a=~&b=1&b=2&c=");
+        assert_eq!(query("b=2&a=%7e&b=1&&c&A=/", None), "A=%2F&a=~&b=1&b=2&c=");
+        assert_eq!(query("a+b=c+d&e=%2B", None), "a%20b=c%20d&e=%2B");
         assert_eq!(query("a=1&X-Amz-Signature=2", Some("X-Amz-Signature")), "a=1");
     }
 
