@@ -4,22 +4,12 @@
 use std::path::{Path, PathBuf};
 
 use hyper::Uri;
+use posthorn_auth::arn::partition_of;
 use posthorn_auth::policy_pattern::Pattern;
 
 use crate::aws::AwsSettings;
 use crate::error::Fault;
 use crate::grants::Grant;
-
-/// The partitions other than `aws`, by the beginning of their regions' names.
-const PARTITIONS: [(&str, &str); 7] = [
-    ("cn-", "aws-cn"),
-    ("eu-isoe-", "aws-iso-e"),
-    ("eusc-", "aws-eusc"),
-    ("us-gov-", "aws-us-gov"),
-    ("us-iso-", "aws-iso"),
-    ("us-isob-", "aws-iso-b"),
-    ("us-isof-", "aws-iso-f"),
-];
 
 const FUNCTION_OPTIONS: &str = "--handler FILE or --aws-endpoint URL for local functions";
 const SERVICE_OPTIONS: &str = "--aws-endpoint URL for a local emulator";
@@ -100,8 +90,7 @@ fn check_function(
 ) -> Result<(), Fault> {
     let in_partition =
         |partition: &str| format!("arn:{partition}:lambda:{region}:{account}:function:");
-    let partition = PARTITIONS.iter().find(|(beginning, _)| region.starts_with(beginning));
-    let own = in_partition(partition.map_or("aws", |(_, partition)| partition));
+    let own = in_partition(partition_of(region));
     let Some(arn) = arn_of(name, &own) else {
         return Err(Fault::new(key, "must be the name or the whole ARN of a Lambda function"));
     };

@@ -58,6 +58,8 @@ pub struct JwtRule {
     pub jwt: JwtSettings,
     /// Claims that the token must have, all of them.
     pub claims: BTreeMap<String, String>,
+    /// The token must have one of these scopes, unless the list is empty.
+    pub scopes: Vec<Box<str>>,
 }
 
 /// A backend or an operator, by name.
@@ -131,8 +133,12 @@ struct RawToken {
     /// The issuer, and rules for its tokens.
     jwt_configuration: RawJwt,
     /// The token must have all of these claims, such as `{ sub: backend }`. They are compared like
-    /// `required_claims`.
-    claims: BTreeMap<String, String>,
+    /// `required_claims`. A rule needs `claims`, `scopes` or both.
+    #[schemars(extend("x-blank" = Blank::Unsafe("tokens would need no claims")))]
+    claims: Option<BTreeMap<String, String>>,
+    /// The token must have one of these scopes among the words of its claim `scope` or `scp`.
+    #[schemars(extend("x-blank" = Blank::Unsafe("tokens would need no scope")))]
+    scopes: Option<Vec<String>>,
 }
 
 /// One validated principal, with its settings for other sections.
@@ -321,8 +327,13 @@ impl RawToken {
         folder: &Path,
         findings: &Scope<'_>,
     ) -> Result<JwtRule, Fault> {
-        let RawToken { jwt_configuration, claims } = self;
-        if claims.is_empty() {
+        let RawToken { jwt_configuration, claims, scopes } = self;
+        let is_word = |scope: &String| !scope.is_empty() && !scope.contains(' ');
+        if scopes.as_ref().is_some_and(|scopes| scopes.is_empty() || !scopes.iter().all(is_word)) {
+            let rule = "must list at least one scope, and each must be one word";
+            return Err(Fault::new(format!("{place}.scopes"), rule));
+        }
+        if claims.as_ref().map_or(scopes.is_none(), BTreeMap::is_empty) {
             let rule = "must have at least one claim: otherwise, every token of the issuer would be accepted";
             return Err(Fault::new(format!("{place}.claims"), rule));
         }
@@ -334,7 +345,13 @@ impl RawToken {
                 "is only valid for clients: remove it",
             ));
         }
-        Ok(JwtRule { principal: name.clone(), jwt, claims: claims.clone() })
+        let scopes = scopes.iter().flatten().map(|scope| scope.as_str().into()).collect();
+        Ok(JwtRule {
+            principal: name.clone(),
+            jwt,
+            claims: claims.clone().unwrap_or_default(),
+            scopes,
+        })
     }
 }
 

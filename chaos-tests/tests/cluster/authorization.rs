@@ -445,6 +445,28 @@ async fn signed_handshakes_of_configured_principals_are_accepted() {
     assert!(!cluster.node(0).log().contains(SECRET));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn only_operators_learn_which_resources_a_mismatched_policy_allows() {
+    let statement = json!({ "Effect": "Allow", "Action": "*", "Resource": "arn:*:k7q2/dev/*" });
+    let response = json!({ "principalId": "ann", "policyDocument": { "Statement": statement } });
+    let authorizer = Backend::start(move |_| (200, response.to_string())).await;
+    let api = json!({
+        "routes": { "$connect": { "authorizer_id": "own" } },
+        "authorizers": { "own": { "authorizer_uri": authorizer.url() } },
+        "stages": { "dev": { "clients": ["plain"] } },
+    });
+    let cluster = Cluster::of(1).apis(format!("apis: {{ chat: {api} }}\n")).start().await;
+    let refused = cluster.handshake("/dev", &[]).await.err().unwrap();
+    assert!(refused.status == 403 && !refused.body.to_string().contains("k7q2"));
+
+    cluster.await_failures(0, 1).await;
+    let api = cluster.node(0).at("api").to_string();
+    let listed = crate::commands::run(&api, "", &["failures"]).await.stdout;
+    let expected = "the policy must allow arn:aws:execute-api:us-east-1:000000000000:chat/dev/$connect, \
+                    but allows arn:*:k7q2/dev/*";
+    assert!(listed.contains(expected), "{listed}");
+}
+
 /// The number of `$connect` events since the last call.
 async fn connects(backend: &Backend) -> usize {
     let events = backend.drain().await;

@@ -20,9 +20,20 @@ pub enum ConnectionsVerb {
 /// The action of opening a connection, on the route `$connect`.
 pub const INVOKE: &str = "execute-api:Invoke";
 
+/// The partitions other than `aws`, by the beginning of their regions' names.
+const PARTITIONS: [(&str, &str); 7] = [
+    ("cn-", "aws-cn"),
+    ("eu-isoe-", "aws-iso-e"),
+    ("eusc-", "aws-eusc"),
+    ("us-gov-", "aws-us-gov"),
+    ("us-iso-", "aws-iso"),
+    ("us-isob-", "aws-iso-b"),
+    ("us-isof-", "aws-iso-f"),
+];
+
 impl ApiArn<'_> {
     /// `arn:aws:execute-api:{region}:{account}:{api}/{stage}/{route key}`, which an authorizer gets
-    /// as `methodArn`.
+    /// as `methodArn`. It has the partition `aws` in every region.
     pub fn route(&self, stage: &str, route_key: &str) -> String {
         let ApiArn { region, account, api } = self;
         format!("arn:aws:execute-api:{region}:{account}:{api}/{stage}/{route_key}")
@@ -38,6 +49,20 @@ impl ApiArn<'_> {
         };
         self.route(stage, &format!("{verb}/@connections/{{connectionId}}"))
     }
+}
+
+/// The partition of a region, such as `aws-us-gov` for `us-gov-west-1`.
+pub fn partition_of(region: &str) -> &'static str {
+    let found = PARTITIONS.iter().find(|(beginning, _)| region.starts_with(beginning));
+    found.map_or("aws", |(_, partition)| partition)
+}
+
+/// Rewrites an ARN that begins with `arn:aws:` for the partition of its region. Returns `None` if
+/// that changes nothing.
+pub(crate) fn in_partition_of_region(arn: &str) -> Option<String> {
+    let rest = arn.strip_prefix("arn:aws:")?;
+    let partition = partition_of(rest.split(':').nth(1)?);
+    (partition != "aws").then(|| format!("arn:{partition}:{rest}"))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 use time::format_description::BorrowedFormatItem;
 use time::macros::{date, format_description, time};
-use time::{Date, OffsetDateTime, PrimitiveDateTime, Time};
+use time::{Date, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset};
 
 /// Declares types that store milliseconds since 1970, and display them in a format.
 macro_rules! formats {
@@ -52,8 +52,21 @@ impl BasicTime {
 }
 
 /// Parses `2015-08-30`, `2015-08-30T12:36Z`, `2015-08-30T12:36:00Z` and `2015-08-30T12:36:00.123Z`
-/// (the forms of ISO 8601 that policies use) to milliseconds since 1970.
+/// (the forms of ISO 8601 that policies use) to milliseconds since 1970. An offset such as
+/// `+02:00` can replace the `Z`.
 pub fn parse_extended(text: &str) -> Option<u64> {
+    const OFFSET: &[BorrowedFormatItem<'_>] =
+        format_description!("[offset_hour sign:mandatory]:[offset_minute]");
+    if let Some((local, offset)) = text.split_at_checked(text.len().saturating_sub("+00:00".len()))
+        && let Ok(offset) = UtcOffset::parse(offset, OFFSET)
+    {
+        let offset_ms = i64::from(offset.whole_seconds()) * 1000;
+        return parse_utc(&format!("{local}Z"))?.checked_add_signed(-offset_ms);
+    }
+    parse_utc(text)
+}
+
+fn parse_utc(text: &str) -> Option<u64> {
     const DAY: &[BorrowedFormatItem<'_>] = format_description!("[year]-[month]-[day]");
     const TIME: &[BorrowedFormatItem<'_>] = format_description!(
         version = 2,
@@ -123,6 +136,9 @@ mod tests {
         assert_eq!(parse_extended("2015-08-30T00:00:01Z"), Some(day + 1000));
         assert_eq!(parse_extended("2015-08-30T00:00:00.12Z"), Some(day + 120));
         assert_eq!(parse_extended("2015-08-30T00:00:00.123456Z"), Some(day + 123));
+        assert_eq!(parse_extended("2015-08-30T00:00:00.123456+00:00"), Some(day + 123));
+        assert_eq!(parse_extended("2015-08-30T02:00+02:00"), Some(day));
+        assert_eq!(parse_extended("2015-08-29T23:30:00-00:30"), Some(day));
         for bad in [
             "",
             "2015",
@@ -132,6 +148,9 @@ mod tests {
             "2015-08-30T",
             "2015-08-30T00Z",
             "2015-08-30T00:00",
+            "2015-08-30+02:00",
+            "2015-08-30T00:00Z+02:00",
+            "1970-01-01T00:00+02:00",
             "2015-08-30T00:00:00.Z",
             "2015-08-30T00:00:00.1234567890Z",
         ] {

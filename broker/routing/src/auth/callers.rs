@@ -66,8 +66,15 @@ struct Issuer {
     keys: Arc<IssuerKeys>,
     /// Permits for calls that wait until the keys are fetched.
     waiting: Semaphore,
-    /// Required claims, and the principal of tokens that have all of them. The first match counts.
-    grants: Vec<(BTreeMap<String, String>, Arc<Principal>)>,
+    /// The first one that matches a token counts.
+    grants: Vec<TokenGrant>,
+}
+
+/// The principal of the tokens that have all of these claims, and one of these scopes.
+struct TokenGrant {
+    claims: BTreeMap<String, String>,
+    scopes: Vec<Box<str>>,
+    principal: Arc<Principal>,
 }
 
 /// The names in the client certificate of a connection.
@@ -405,11 +412,11 @@ impl Issuer {
     }
 
     fn principal_of(&self, claims: &Claims) -> Result<&Arc<Principal>, TokenFault> {
-        let says_all = |(wanted, _): &&(BTreeMap<String, String>, _)| {
-            wanted.iter().all(|(name, text)| claims.says(name, text))
-        };
-        let granted = self.grants.iter().find(says_all);
-        granted.map(|(_, principal)| principal).ok_or(TokenFault::Claims)
+        let granted = self.grants.iter().find(|grant| {
+            grant.claims.iter().all(|(name, text)| claims.says(name, text))
+                && claims.satisfies_scopes(&grant.scopes)
+        });
+        granted.map(|grant| &grant.principal).ok_or(TokenFault::Claims)
     }
 }
 
@@ -433,9 +440,13 @@ impl Unauthenticated {
 
 fn issuers_of(known: &Principals, rules: &[JwtRule], key_sets: &KeySets) -> Vec<Issuer> {
     let mut issuers: Vec<Issuer> = Vec::new();
-    for JwtRule { principal, jwt, claims } in rules {
+    for JwtRule { principal, jwt, claims, scopes } in rules {
         let Some(principal) = known.iter().find(|one| one.name == *principal) else { continue };
-        let grant = (claims.clone(), principal.clone());
+        let grant = TokenGrant {
+            claims: claims.clone(),
+            scopes: scopes.clone(),
+            principal: principal.clone(),
+        };
         match issuers.iter_mut().find(|issuer| issuer.jwt == *jwt) {
             Some(issuer) => issuer.grants.push(grant),
             None => {

@@ -405,14 +405,18 @@ async fn ask(
     let started = Instant::now();
     let answer = call(authorizer, &event).await?;
     let context = policy_context(info, parts, request);
-    match answer.policy.evaluate(INVOKE, &method_arn, &context).refusal() {
+    let decision = answer.policy.evaluate(INVOKE, &method_arn, &context);
+    match decision.refusal() {
         None => Ok(Accepted {
             authorized: Some(answer.authorized),
             authorizer_latency_ms: Some(started.elapsed().as_millis() as u64),
             usage_identifier_key: answer.usage_identifier_key,
             ..Accepted::default()
         }),
-        Some(message) => Err(Refusal { message: message.into(), is_denial: true, ..FORBIDDEN }),
+        Some(message) => {
+            let cause = stage.explain_denial(&answer.policy, decision);
+            Err(Refusal { message: message.into(), cause, is_denial: true, ..FORBIDDEN })
+        }
     }
 }
 

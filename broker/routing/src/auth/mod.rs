@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use posthorn_api_gateway::route::table::RouteKey;
-use posthorn_auth::arn::ApiArn;
+use posthorn_auth::arn::{ApiArn, INVOKE};
+use posthorn_auth::policy::{Decision, Policy};
 
 /// The names of a stage, as authorizers and policies see them.
 pub struct StageIdentity {
@@ -32,5 +33,13 @@ impl StageIdentity {
     fn connect_arn(&self, account: &str) -> String {
         let arn = ApiArn { region: &self.region, account, api: &self.api_id };
         arn.route(&self.name, RouteKey::CONNECT)
+    }
+
+    /// Tells an operator why a policy does not allow `$connect`, unless it has a `Deny` for it.
+    fn explain_denial(&self, policy: &Policy, decision: Decision) -> Option<Box<str>> {
+        if decision != Decision::ImplicitlyDenied {
+            return None;
+        }
+        Some(policy.explain_mismatch(INVOKE, &self.connect_arn(&self.account_id)).into())
     }
 }

@@ -31,6 +31,8 @@ pub struct Refusal {
     pub message: Cow<'static, str>,
     /// The reason for logs, if the client gets a less specific message.
     pub reason: Option<String>,
+    /// Details for the list of failures only, because they quote a policy.
+    pub cause: Option<Box<str>>,
     /// The AWS exception name, if AWS rejects such clients with an exception.
     pub exception: Option<&'static str>,
     pub retry_after: Option<Duration>,
@@ -46,6 +48,7 @@ pub(super) const UNAUTHORIZED: Refusal = Refusal {
     status: 401,
     message: Cow::Borrowed("Unauthorized"),
     reason: None,
+    cause: None,
     exception: None,
     retry_after: None,
     response_type: ResponseType::Unauthorized,
@@ -197,17 +200,20 @@ impl From<NotPermitted> for Refusal {
     fn from(refused: NotPermitted) -> Refusal {
         let reason = match &refused {
             NotPermitted::Signature(error @ VerifyError::TemporaryKey) => Some(error.reason()),
-            NotPermitted::Signature(_) | NotPermitted::Denied(_) => None,
+            NotPermitted::Signature(_) | NotPermitted::Denied { .. } => None,
         };
-        let (exception, message, response_type) = match refused {
+        let (exception, message, response_type, cause) = match refused {
             NotPermitted::Signature(error) => {
-                (error.exception(), error.to_string(), kind_of(&error))
+                (error.exception(), error.to_string(), kind_of(&error), None)
             }
-            NotPermitted::Denied(message) => (ACCESS_DENIED, message, ResponseType::AccessDenied),
+            NotPermitted::Denied { message, cause } => {
+                (ACCESS_DENIED, message, ResponseType::AccessDenied, cause)
+            }
         };
         Refusal {
             message: message.into(),
             reason,
+            cause,
             exception: Some(exception),
             response_type,
             ..FORBIDDEN

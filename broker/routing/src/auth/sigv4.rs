@@ -22,8 +22,13 @@ pub struct Signers {
 /// Why a signed handshake is rejected.
 pub(super) enum NotPermitted {
     Signature(VerifyError),
-    /// The signature is valid, but the signer may not connect. Contains the message for the client.
-    Denied(String),
+    /// The signature is valid, but the signer may not connect.
+    Denied {
+        /// The text for the client.
+        message: String,
+        /// For operators, if no statement of the signer's policy matches.
+        cause: Option<Box<str>>,
+    },
 }
 
 impl Signers {
@@ -62,10 +67,14 @@ impl Signers {
         let principal = known.with_access_key(&access_key).ok_or(unknown)?;
         let user = self.principals.users.get(&principal.name);
         let signer = signer_of(principal, user, stage, &access_key);
-        match self.decide(principal, user, stage, policy_context) {
-            Decision::Allowed => Ok((signer, sigv4::signed_at_s(&request))),
-            denied => Err(NotPermitted::Denied(denial(&signer, stage, denied))),
+        let decision = self.decide(principal, user, stage, policy_context);
+        if decision == Decision::Allowed {
+            return Ok((signer, sigv4::signed_at_s(&request)));
         }
+        let policy = user.and_then(|user| user.policy.as_ref());
+        let cause = policy.and_then(|policy| stage.explain_denial(policy, decision));
+        let cause = cause.map(|cause| format!("principal {}: {cause}", principal.name).into());
+        Err(NotPermitted::Denied { message: denial(&signer, stage, decision), cause })
     }
 
     fn decide(

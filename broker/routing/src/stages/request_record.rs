@@ -523,6 +523,7 @@ pub fn rejection(stage: &Stage, info: &ConnectionInfo, rejection: &Rejection) {
     let validation_error = lacks_parameters.then_some(&**message);
     let record = record.with_route(Some("$connect")).with_validation_error(validation_error);
     let mut record = record.with_authorizer_error(reason.as_deref());
+    record.cause = refusal.cause.as_deref();
     record.is_banned = matches!(refusal.label, Refused::Revoked | Refused::Blocked);
     record.end(*status, Some(Failure { message, response_type: Some(*response_type) }));
 }

@@ -161,6 +161,28 @@ async fn the_claims_of_a_principal_follow_paths_and_match_numbers() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_principal_requires_one_scope_with_scopes_and_the_whole_claim_with_claims() {
+    let jwt = "jwt_configuration: { issuer: own, audience: [chat], secret_file: login.key }";
+    let rules = format!("[{{ scopes: [operate], {jwt} }}, {{ claims: {{ scope: all }}, {jwt} }}]");
+    let principals = format!(
+        "principals: {{ app: {{ permissions: ['*/*/admin'], json_web_tokens: {rules} }} }}\n"
+    );
+    let cluster = Cluster::of(1).settings(principals).file("login.key", SECRET).start().await;
+    let api = cluster.node(0).at("api").to_string();
+    for (scope, code) in [
+        (json!("read operate"), 0),
+        (json!("operates"), 1),
+        (json!(null), 1),
+        (json!("all"), 0),
+        (json!("read all"), 1),
+    ] {
+        let token = token(hmac::HMAC_SHA256, &json!({ "scope": scope }));
+        let ended = crate::commands::run(&api, &token, &["cluster", "status"]).await;
+        assert_eq!(ended.code, code, "{scope}");
+    }
+}
+
 impl Login {
     async fn start(Keys { authorizer, rules, stage }: Keys) -> Login {
         let backend = Backend::start(|_| (200, String::new())).await;

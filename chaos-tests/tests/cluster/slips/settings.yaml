@@ -47,6 +47,7 @@ samples:
         hub_keys: [{ key_file: secret }]
         json_web_tokens:
           - claims: { sub: p }
+            scopes: [s]
             jwt_configuration: { issuer: i, audience: [a], jwks_file: keys.json, algorithms: [EdDSA], required_claims: { a: b } }
   - api_keys: { k: { value_file: secret } }
     usage_plans:
@@ -126,6 +127,7 @@ errors:
   - null .required_claims
   - null .required_claims.*
   - null,empty .claims
+  - null,empty .scopes
   - null .authorizer_ids
   - empty,unknown .authorizer_id
   - null .authorization_scopes
@@ -151,6 +153,7 @@ silent:
     - unknown _claim
     - unknown claims.*
     - unknown .authorization_scopes[]
+    - unknown .scopes[]
     - unknown .access_key_id
     - unknown .certificate_names[]
   The user chooses this name:

@@ -95,7 +95,7 @@ impl Claims {
             None => members.typed("client_id", members::name)?.into_iter().collect(),
         };
         // Words separated by spaces (RFC 8693 section 4.2), or a list.
-        let scopes = [members.typed("scope", strings)?, members.typed("scp", strings)?];
+        let scopes = [members.typed("scope", scope_texts)?, members.typed("scp", scope_texts)?];
         let scopes = scopes.iter().flatten().flatten().flat_map(|text| text.split(' '));
         Ok(Claims {
             algorithm,
@@ -164,8 +164,12 @@ impl Claims {
             return Err(ClaimsError::Required);
         }
         self.check_times(*leeway_s, now_s)?;
-        let is_in_scope = scopes.is_empty() || share_one(&self.scopes, scopes);
-        if is_in_scope { Ok(()) } else { Err(ClaimsError::Scope) }
+        if self.satisfies_scopes(scopes) { Ok(()) } else { Err(ClaimsError::Scope) }
+    }
+
+    /// Whether the token has one of these scopes. An empty list requires none.
+    pub fn satisfies_scopes(&self, scopes: &[Box<str>]) -> bool {
+        scopes.is_empty() || share_one(&self.scopes, scopes)
     }
 
     /// `now_s` is in seconds since 1970. `leeway_s` is the maximum difference between the clocks of issuer and verifier.
@@ -339,6 +343,11 @@ impl Claims {
 
 fn is_blank(user: &str) -> bool {
     user.trim().is_empty()
+}
+
+/// Reads the claim `scope` or `scp`. Some issuers write `null` for a token without scopes.
+fn scope_texts(value: Value<'_>) -> Option<Vec<String>> {
+    if value.kind() == Kind::Null { Some(Vec::new()) } else { strings(value) }
 }
 
 fn share_one(own: &[String], wanted: &[Box<str>]) -> bool {

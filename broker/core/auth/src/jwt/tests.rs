@@ -188,6 +188,17 @@ fn client_id_and_scp_replace_missing_aud_and_scope() {
 }
 
 #[test]
+fn a_null_scope_is_no_scope() {
+    for name in ["scope", "scp"] {
+        let mut claims = claims();
+        claims[name] = Value::Null;
+        assert_eq!(check(&claims, &rules()), Ok(()));
+        let rules = Rules { scopes: vec!["null".into()], ..rules() };
+        assert_eq!(check(&claims, &rules), Err(ClaimsError::Scope));
+    }
+}
+
+#[test]
 fn claims_of_the_wrong_type_are_rejected() {
     let issuer = Issuer::new();
     for (name, value) in [

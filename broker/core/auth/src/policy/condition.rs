@@ -10,7 +10,7 @@
 //! | `Null` | all |
 //!
 //! All others are rejected. If a key has no value, its condition fails, unless the operator is
-//! negated.
+//! negated or ends in `IfExists`. All operators except `Null` can have that ending.
 
 use std::net::IpAddr;
 
@@ -37,6 +37,8 @@ pub struct PolicyContext<'a> {
 pub(super) struct Condition {
     key: Key,
     is_negated: bool,
+    /// Whether the operator ends in `IfExists`.
+    holds_if_absent: bool,
     test: Test,
 }
 
@@ -131,7 +133,8 @@ fn read_one(
     values: Value<'_>,
     version: Version,
 ) -> Result<Condition, ConditionError> {
-    let (operator, is_negated) = operator_named(operator_name)
+    let without_ending = operator_name.strip_suffix("IfExists").filter(|name| *name != "Null");
+    let (operator, is_negated) = operator_named(without_ending.unwrap_or(operator_name))
         .ok_or_else(|| ConditionError::Operator(operator_name.into()))?;
     let key = Key::named(key_name).ok_or_else(|| ConditionError::Key(key_name.into()))?;
     if !key.can(operator) {
@@ -159,7 +162,7 @@ fn read_one(
         Operator::Number(order) => Test::Seconds(order, all(&texts, number).ok_or_else(bad)?),
         Operator::Date(order) => Test::Milliseconds(order, all(&texts, date).ok_or_else(bad)?),
     };
-    Ok(Condition { key, is_negated, test })
+    Ok(Condition { key, is_negated, holds_if_absent: without_ending.is_some(), test })
 }
 
 fn operator_named(name: &str) -> Option<(Operator, bool)> {
@@ -238,6 +241,9 @@ impl Key {
 
 impl Condition {
     pub(super) fn holds(&self, policy_context: &PolicyContext<'_>) -> bool {
+        if self.holds_if_absent && self.key.is_absent(policy_context) {
+            return true;
+        }
         let text = self.key.text(policy_context);
         let PolicyContext { source_ip, is_secure, now_ms, .. } = *policy_context;
         let is_any = match &self.test {

@@ -17,6 +17,7 @@ pub use condition::{ConditionError, PolicyContext};
 use posthorn_types::json::Value;
 pub use read::PolicyError;
 
+use crate::arn::in_partition_of_region;
 use crate::policy_pattern::Pattern;
 
 /// Maximum length of a resource in a policy.
@@ -70,6 +71,9 @@ impl Policy {
     }
 
     /// Whether an action (`execute-api:Invoke`) on a resource (an ARN) is allowed.
+    ///
+    /// In a region such as `us-gov-west-1`, statements can name the resource with `arn:aws:` or with
+    /// the region's own partition.
     pub fn evaluate(
         &self,
         action: &str,
@@ -77,9 +81,10 @@ impl Policy {
         policy_context: &PolicyContext<'_>,
     ) -> Decision {
         let action = action.to_ascii_lowercase();
+        let alias = in_partition_of_region(resource);
         let applies = |statement: &&Statement| {
-            statement.actions.includes(&action)
-                && statement.resources.includes(resource)
+            statement.actions.includes(&action, None)
+                && statement.resources.includes(resource, alias.as_deref())
                 && statement.conditions.iter().all(|condition| condition.holds(policy_context))
         };
         let mut decision = Decision::ImplicitlyDenied;
@@ -91,11 +96,40 @@ impl Policy {
         }
         decision
     }
+
+    /// Tells an operator why no statement allows the action on the resource.
+    pub fn explain_mismatch(&self, action: &str, resource: &str) -> String {
+        let alias = in_partition_of_region(resource);
+        let mut allowed = Vec::new();
+        for statement in
+            self.statements.iter().filter(|statement| statement.effect == Effect::Allow)
+        {
+            if statement.resources.includes(resource, alias.as_deref()) {
+                return format!(
+                    "the policy has an Allow for {resource}, but its Action lacks {action}, or its \
+                     Condition does not hold"
+                );
+            }
+            match &statement.resources {
+                Choice::AnyOf(patterns) => allowed.extend(patterns.iter().map(Pattern::to_string)),
+                Choice::NoneOf(patterns) => {
+                    let excluded: Vec<_> = patterns.iter().map(Pattern::to_string).collect();
+                    allowed.push(format!("all except {}", excluded.join(" and ")));
+                }
+            }
+        }
+        let allowed = if allowed.is_empty() { "nothing".to_owned() } else { allowed.join(", ") };
+        format!("the policy must allow {resource}, but allows {allowed}")
+    }
 }
 
 impl Choice {
-    fn includes(&self, text: &str) -> bool {
-        let is_any = |patterns: &[Pattern]| patterns.iter().any(|pattern| pattern.matches(text));
+    /// `alias` is another spelling of `text`. A pattern may match either.
+    fn includes(&self, text: &str, alias: Option<&str>) -> bool {
+        let matches = |pattern: &Pattern| {
+            pattern.matches(text) || alias.is_some_and(|alias| pattern.matches(alias))
+        };
+        let is_any = |patterns: &[Pattern]| patterns.iter().any(matches);
         match self {
             Choice::AnyOf(patterns) => is_any(patterns),
             Choice::NoneOf(patterns) => !is_any(patterns),
@@ -122,6 +156,8 @@ impl Decision {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
     use Decision::{Allowed, ExplicitlyDenied, ImplicitlyDenied};
     use posthorn_types::json;
     use proptest::prelude::*;
@@ -130,6 +166,13 @@ mod tests {
     use crate::arn::INVOKE;
 
     const CONNECT: &str = "arn:aws:execute-api:us-east-1:123456789012:abc/prod/$connect";
+    const CONTEXT: PolicyContext<'_> = PolicyContext {
+        source_ip: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7)),
+        is_secure: true,
+        now_ms: 1_790_000_000_500,
+        user_agent: Some("Agent/1"),
+        referer: None,
+    };
 
     #[test]
     fn an_allow_applies_to_matching_actions_and_resources() {
@@ -179,6 +222,45 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_list_of_resources_matches_nothing() {
+        let empty = r#"{"Effect":"Allow","Action":"*","Resource":[]}"#;
+        assert_eq!(evaluate(empty), Ok(ImplicitlyDenied));
+        for empty in [empty, &empty.replace("Allow", "Deny")] {
+            assert_eq!(evaluate(&format!("{empty},{}", allow("*", "*"))), Ok(Allowed));
+        }
+    }
+
+    #[test]
+    fn a_resource_matches_with_the_partition_aws_and_with_that_of_its_region() {
+        let decide = |statements: &str, region| {
+            let resource = CONNECT.replace("us-east-1", region);
+            policy_of(statements).evaluate(INVOKE, &resource, &CONTEXT)
+        };
+        for partition in ["aws", "aws-us-gov"] {
+            let allowing = allow(INVOKE, &format!("arn:{partition}:execute-api:*"));
+            let denying = format!("{},{}", allow("*", "*"), allowing.replace("Allow", "Deny"));
+            let excluding = allowing.replace("Resource", "NotResource");
+            assert_eq!(decide(&allowing, "us-gov-west-1"), Allowed);
+            assert_eq!(decide(&denying, "us-gov-west-1"), ExplicitlyDenied);
+            assert_eq!(decide(&excluding, "us-gov-west-1"), ImplicitlyDenied);
+        }
+        for region in ["us-east-1", "cn-north-1"] {
+            assert_eq!(decide(&allow(INVOKE, "arn:aws-us-gov:*"), region), ImplicitlyDenied);
+        }
+    }
+
+    #[test]
+    fn a_mismatch_is_explained_with_the_resources() {
+        let explain = |statements: &str| policy_of(statements).explain_mismatch(INVOKE, "chat");
+        let others = format!("{},{}", allow("*", "shop/*"), allow("*", "news"));
+        assert_eq!(explain(&others), "the policy must allow chat, but allows shop/*, news");
+        assert_eq!(explain(""), "the policy must allow chat, but allows nothing");
+        let excluding = allow("*", "c*").replace("Resource", "NotResource");
+        assert_eq!(explain(&excluding), "the policy must allow chat, but allows all except c*");
+        assert!(explain(&allow("s3:*", "chat")).contains("its Action lacks execute-api:Invoke"));
+    }
+
+    #[test]
     fn invalid_and_unsupported_documents_are_rejected() {
         use PolicyError::*;
         let resource = "x".repeat(513);
@@ -195,6 +277,10 @@ mod tests {
             (r#"{"Statement":{"Effect":"Deny","Action":"*"}}"#, Absent("Resource")),
             (r#"{"Statement":{"Effect":"Deny","Action":[],"Resource":"*"}}"#, Texts("Action")),
             (r#"{"Statement":{"Effect":"Deny","Action":[1],"Resource":"*"}}"#, Texts("Action")),
+            (
+                r#"{"Statement":{"Effect":"Allow","Action":"*","NotResource":[]}}"#,
+                Texts("Resource"),
+            ),
             (
                 r#"{"Statement":{"Effect":"Deny","Action":"*","NotAction":"*","Resource":"*"}}"#,
                 Both("Action"),
@@ -241,6 +327,9 @@ mod tests {
             r#"{"NumericLessThan":{"aws:EpochTime":"1790000001"}}"#,
             r#"{"NumericEquals":{"aws:EpochTime":1790000000}}"#,
             r#"{"Null":{"aws:Referer":"true","aws:UserAgent":false}}"#,
+            r#"{"StringEqualsIfExists":{"aws:UserAgent":"Agent/1","aws:Referer":"y"}}"#,
+            r#"{"StringNotLikeIfExists":{"aws:Referer":"*"}}"#,
+            r#"{"DateEquals":{"aws:CurrentTime":"2026-09-21T16:13:20+02:00"}}"#,
             r#"{}"#,
         ];
         let fails = [
@@ -255,6 +344,8 @@ mod tests {
             r#"{"NumericGreaterThan":{"aws:EpochTime":1790000000}}"#,
             r#"{"NumericNotEquals":{"aws:EpochTime":1790000000}}"#,
             r#"{"Null":{"aws:Referer":"false"}}"#,
+            r#"{"StringEqualsIfExists":{"aws:UserAgent":"x"}}"#,
+            r#"{"BoolIfExists":{"aws:SecureTransport":"false"}}"#,
             r#"{"Bool":{"aws:SecureTransport":"true"},"StringEquals":{"aws:UserAgent":"x"}}"#,
         ];
         for (conditions, decision) in [(&holds[..], Allowed), (&fails, ImplicitlyDenied)] {
@@ -269,7 +360,8 @@ mod tests {
     fn unsupported_conditions_are_rejected() {
         for condition in [
             r#"{"ArnLike":{"aws:SourceArn":"*"}}"#,
-            r#"{"StringEqualsIfExists":{"aws:UserAgent":"*"}}"#,
+            r#"{"NullIfExists":{"aws:UserAgent":"true"}}"#,
+            r#"{"StringEqualsIfExists":{"aws:SourceVpce":"vpce-1"}}"#,
             r#"{"ForAnyValue:StringEquals":{"aws:UserAgent":"*"}}"#,
             r#"{"StringEquals":{"aws:PrincipalOrgID":"o-1"}}"#,
             r#"{"IpAddress":{"aws:UserAgent":"192.0.2.1"}}"#,
@@ -308,20 +400,18 @@ mod tests {
         format!(r#"{{"Effect":"Allow","Action":"*","Resource":"*","Condition":{condition}}}"#)
     }
 
+    fn policy_of(statements: &str) -> Policy {
+        let document = format!(r#"{{"Statement":[{statements}]}}"#);
+        Policy::parse(json::parse(&document).unwrap()).unwrap()
+    }
+
     fn evaluate(statements: &str) -> Result<Decision, PolicyError> {
         evaluate_document(&format!(r#"{{"Version":"2012-10-17","Statement":[{statements}]}}"#))
     }
 
     fn evaluate_document(document: &str) -> Result<Decision, PolicyError> {
         let Ok(document) = json::parse(document) else { return Err(PolicyError::Version) };
-        let policy_context = PolicyContext {
-            source_ip: [192, 0, 2, 7].into(),
-            is_secure: true,
-            now_ms: 1_790_000_000_500,
-            user_agent: Some("Agent/1"),
-            referer: None,
-        };
         let policy = Policy::parse(document)?;
-        Ok(policy.evaluate(INVOKE, CONNECT, &policy_context))
+        Ok(policy.evaluate(INVOKE, CONNECT, &CONTEXT))
     }
 }

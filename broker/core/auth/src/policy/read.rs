@@ -88,12 +88,18 @@ fn read_statement(statement: Value<'_>, version: Version) -> Result<Statement, P
         Some(condition) => condition::read(condition, version)?,
         None => Vec::new(),
     };
-    Ok(Statement {
-        effect,
-        actions: choice("Action", action, not_action, lowercase)?,
-        resources: choice("Resource", resource, not_resource, bounded)?,
-        conditions,
-    })
+    let actions = choice("Action", action, not_action, lowercase)?;
+    // Code that collects resources in a list may have found none.
+    let resources = if not_resource.is_none() && resource.is_some_and(is_empty_list) {
+        Choice::AnyOf(Vec::new())
+    } else {
+        choice("Resource", resource, not_resource, bounded)?
+    };
+    Ok(Statement { effect, actions, resources, conditions })
+}
+
+fn is_empty_list(value: Value<'_>) -> bool {
+    value.kind() == Kind::Array && value.elements().next().is_none()
 }
 
 fn choice(
