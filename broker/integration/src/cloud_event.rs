@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::call_context::Caller;
 use crate::http::HttpTarget;
-use crate::http_client::{HttpAnswer, USER_AGENT};
+use crate::http_client::{HttpAnswer, USER_AGENT, require_plain_body};
 use crate::{Answer, CallError, GROUP_HEADER, ROLE_HEADER, USER_HEADER};
 
 /// A text that a handler attaches to a connection, and gets with its later events.
@@ -202,10 +202,12 @@ fn body_of(connect: &ConnectEvent<'_>) -> String {
 
 /// Converts the answer to headers, as other backends send them.
 fn accepted(answer: HttpAnswer, user: Option<&str>) -> Result<Answer, CallError> {
-    let (status, headers, body) = answer.into_unencoded_parts()?;
+    let body_encoding = answer.body_encoding();
+    let (status, headers, body) = answer.into_utf8_parts();
     if !(200..300).contains(&status) {
         return Ok(Answer::new(status, Vec::new(), None));
     }
+    require_plain_body(body_encoding.as_deref())?;
     let mut answered: Vec<_> = state_in(&headers)
         .map(|state| (STATE_HEADER.to_owned(), state.to_owned()))
         .into_iter()
@@ -237,7 +239,8 @@ fn accepted(answer: HttpAnswer, user: Option<&str>) -> Result<Answer, CallError>
 }
 
 fn replied(answer: HttpAnswer) -> Result<Answer, CallError> {
-    let (status, headers, body) = answer.into_unencoded_parts()?;
+    let body_encoding = answer.body_encoding();
+    let (status, headers, body) = answer.into_utf8_parts();
     if !(200..300).contains(&status) {
         return Err(CallError::ErrorStatus(status));
     }
@@ -261,7 +264,12 @@ fn replied(answer: HttpAnswer) -> Result<Answer, CallError> {
         DataType::Text | DataType::Json => body,
         DataType::Binary | DataType::Protobuf => Message::binary(body.payload),
     });
-    Ok(Answer { data_type: Some(data_type), metadata, ..Answer::new(status, headers, body) })
+    Ok(Answer {
+        data_type: Some(data_type),
+        metadata,
+        body_encoding,
+        ..Answer::new(status, headers, body)
+    })
 }
 
 /// The text that an answer attaches to the connection.

@@ -10,6 +10,7 @@ use posthorn_config::api::CustomBackend;
 use posthorn_types::connection::message::Message;
 
 use crate::call_context::Caller;
+use crate::http_client::{HttpAnswer, require_plain_body};
 use crate::lambda::{Invoked, excerpt};
 use crate::{Answer, CallError, Clients, not_mapped};
 
@@ -19,10 +20,23 @@ const FAILED_STATUS: u16 = 502;
 struct Answered {
     status: u16,
     headers: Vec<(String, String)>,
+    /// Empty if `body_encoding` is set.
     body: Message,
+    body_encoding: Option<Box<str>>,
     /// Set if a function failed or an AWS service rejected the call. The definition may have a response for
     /// this case.
     failure: Option<CallError>,
+}
+
+impl Answered {
+    fn from_http(answer: HttpAnswer, failure: Option<CallError>) -> Answered {
+        let body_encoding = answer.body_encoding();
+        let (status, headers, mut body) = answer.into_utf8_parts();
+        if body_encoding.is_some() {
+            body = Message::text("");
+        }
+        Answered { status, headers, body, body_encoding, failure }
+    }
 }
 
 pub(super) async fn call(
@@ -37,7 +51,7 @@ pub(super) async fn call(
     let outgoing = workload.run(|| mapping.request.outgoing(&facts, event.message())).await;
     let outgoing = outgoing.map_err(|error| not_sent(&error))?;
     let answered = send(clients, backend, event, outgoing, caller).await?;
-    let Answered { status, headers, body, failure } = answered;
+    let Answered { status, headers, body, body_encoding, failure } = answered;
     if let (Event::Disconnect(_), None) = (event, &failure) {
         // The client has disconnected, so there is no reply.
         return Ok(Answer::new(status, Vec::new(), None));
@@ -54,8 +68,15 @@ pub(super) async fn call(
         (None, Some(failure)) => Err(failure),
         (None, None) => Ok(Answer::new(status, Vec::new(), None)),
         (Some(reply), _) => {
+            if event.is_question() {
+                require_plain_body(body_encoding.as_deref())?;
+            }
             let body = Some(reply.body).filter(|body| !body.payload.is_empty());
-            Ok(Answer { is_mapped: true, ..Answer::new(status, reply.headers, body) })
+            Ok(Answer {
+                is_mapped: true,
+                body_encoding,
+                ..Answer::new(status, reply.headers, body)
+            })
         }
     }
 }
@@ -74,8 +95,7 @@ async fn send(
                 .http_target(address)
                 .send_message(event.info(), body, &mapped, caller)
                 .await?;
-            let (status, headers, body) = answer.into_unencoded_parts()?;
-            Ok(Answered { status, headers, body, failure: None })
+            Ok(Answered::from_http(answer, None))
         }
         CustomBackend::Lambda(function) => {
             // The Invoke API accepts only JSON.
@@ -89,7 +109,7 @@ async fn send(
                 }
             };
             let body = Message::text(String::from_utf8_lossy(&body));
-            Ok(Answered { status, headers: Vec::new(), body, failure })
+            Ok(Answered { status, headers: Vec::new(), body, body_encoding: None, failure })
         }
         CustomBackend::Service { method, address } => {
             // Without a template, the client's message would set the parameters of a form-encoded
@@ -103,15 +123,14 @@ async fn send(
                 let text = format!("{}: {status}: {}", address.service.name, excerpt(&answer.body));
                 CallError::ServiceError { status, text }
             });
-            let (status, headers, body) = answer.into_unencoded_parts()?;
-            Ok(Answered { status, headers, body, failure })
+            Ok(Answered::from_http(answer, failure))
         }
         CustomBackend::Mock => {
             let status = mock_status(&body).ok_or_else(|| {
                 not_mapped("the request template of the mock integration returned no statusCode")
             })?;
             let body = Message::text("");
-            Ok(Answered { status, headers: Vec::new(), body, failure: None })
+            Ok(Answered { status, headers: Vec::new(), body, body_encoding: None, failure: None })
         }
     }
 }

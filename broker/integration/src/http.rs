@@ -21,7 +21,7 @@ use serde_json::json;
 
 use crate::call_context::Caller;
 use crate::call_trace::end_http;
-use crate::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
+use crate::http_client::{HttpAnswer, HttpClient, USER_AGENT, require_plain_body, with_defaults};
 use crate::{Answer, CallError, GROUP_HEADER, USER_HEADER, map, not_mapped, webhook_id};
 
 /// Headers of the handshake that are not forwarded. They are hop-by-hop headers, or describe a body that a
@@ -72,19 +72,23 @@ impl HttpTarget<'_> {
         };
         if let Event::Connect(_) = event {
             // The client receives the header `content-encoding`, and may have requested that encoding.
+            // It does not receive `transfer-encoding`, so it could not decode such a body.
+            let is_readable = answer.transfer_encoding().is_none();
             let (status, mut headers, body) = answer.into_parts();
             if matches!(format, HttpFormat::Event(..)) {
                 restore_echoes(event, &mut headers);
             }
-            return Ok(Answer::new(status, headers, Some(body)));
+            return Ok(Answer::new(status, headers, is_readable.then_some(body)));
         }
-        let (status, headers, body) = answer.into_unencoded_parts()?;
+        let body_encoding = answer.body_encoding();
+        let (status, headers, body) = answer.into_utf8_parts();
+        if event.is_question() && (200..300).contains(&status) {
+            // The body may refuse the join.
+            require_plain_body(body_encoding.as_deref())?;
+        }
         let is_typed = headers.iter().any(|(name, _)| name == DATA_TYPE_HEADER);
-        Ok(Answer::new(
-            status,
-            headers,
-            Some(body).filter(|body| is_typed || !body.payload.is_empty()),
-        ))
+        let body = Some(body).filter(|body| is_typed || !body.payload.is_empty());
+        Ok(Answer { body_encoding, ..Answer::new(status, headers, body) })
     }
 
     async fn send_event(

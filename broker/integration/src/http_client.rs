@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Body as _;
-use hyper::header::{CONTENT_LENGTH, HeaderValue};
+use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use hyper::{HeaderMap, Method, Request, Uri};
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
@@ -149,17 +149,24 @@ impl Drop for Attempt<'_> {
 }
 
 impl HttpAnswer {
-    /// Rejects an encoded body: the node did not request it, and a message has no header for the encoding. Text becomes UTF-8.
-    pub(super) fn into_unencoded_parts(self) -> Result<Parts, CallError> {
-        match self.headers.get("content-encoding") {
-            Some(encoding) if encoding != "identity" => {
-                Err(CallError::BadAnswer(format!("unsupported content encoding {encoding:?}")))
-            }
-            _ => {
-                let body = MediaType::of(self.headers.get("content-type")).to_utf8(self.body);
-                Ok(HttpAnswer { body, ..self }.into_parts())
-            }
+    /// The body's content encoding or transfer encoding, such as `gzip`. Nodes request none and
+    /// decode none. Returns `None` for a plain or empty body.
+    pub(super) fn body_encoding(&self) -> Option<Box<str>> {
+        if self.body.is_empty() {
+            return None;
         }
+        first_encoding(&self.headers, CONTENT_ENCODING).or_else(|| self.transfer_encoding())
+    }
+
+    /// The transfer encoding that the body still has.
+    pub(super) fn transfer_encoding(&self) -> Option<Box<str>> {
+        first_encoding(&self.headers, TRANSFER_ENCODING)
+    }
+
+    /// Like [`HttpAnswer::into_parts`], but converts text to UTF-8.
+    pub(super) fn into_utf8_parts(self) -> Parts {
+        let body = MediaType::of(self.headers.get("content-type")).to_utf8(self.body);
+        HttpAnswer { body, ..self }.into_parts()
     }
 
     /// The body is a binary message if the content type is `application/octet-stream` or the body is not
@@ -176,6 +183,24 @@ impl HttpAnswer {
         };
         (status, owned(&headers), Message::new(kind, body))
     }
+}
+
+/// The first encoding in a header that changes the body. The HTTP client has decoded `chunked`.
+fn first_encoding(headers: &HeaderMap, header: HeaderName) -> Option<Box<str>> {
+    for value in headers.get_all(header) {
+        for name in text::decode(value.as_bytes()).split(',').map(str::trim) {
+            if !["", "identity", "chunked"].iter().any(|plain| plain.eq_ignore_ascii_case(name)) {
+                return Some(name.into());
+            }
+        }
+    }
+    None
+}
+
+/// Fails if a body that is about to be used has an encoding.
+pub(super) fn require_plain_body(encoding: Option<&str>) -> Result<(), CallError> {
+    let Some(encoding) = encoding else { return Ok(()) };
+    Err(CallError::BadAnswer(format!("unsupported content encoding {encoding:?}")))
 }
 
 /// Takes a connection out of the pool when it is worn, or before its server closes it: a call at that moment would fail.
@@ -215,7 +240,7 @@ pub(super) fn with_defaults<'a>(
 }
 
 fn owned(headers: &HeaderMap) -> Vec<(String, String)> {
-    let own = |(name, value): (&hyper::header::HeaderName, &HeaderValue)| {
+    let own = |(name, value): (&HeaderName, &HeaderValue)| {
         (name.as_str().to_owned(), text::decode(value.as_bytes()).into_owned())
     };
     headers.iter().map(own).collect()
@@ -241,6 +266,22 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
+
+    #[test]
+    fn only_an_encoding_that_changes_the_body_counts() {
+        for (header, value, body, expected) in [
+            (CONTENT_ENCODING, "Identity", "a", None),
+            (CONTENT_ENCODING, "", "a", None),
+            (CONTENT_ENCODING, "gzip", "", None),
+            (CONTENT_ENCODING, "identity, br", "a", Some("br")),
+            (TRANSFER_ENCODING, "Chunked", "a", None),
+            (TRANSFER_ENCODING, "gzip, chunked", "a", Some("gzip")),
+        ] {
+            let headers = HeaderMap::from_iter([(header, HeaderValue::from_static(value))]);
+            let answer = HttpAnswer { status: 200, headers, body: body.into() };
+            assert_eq!(answer.body_encoding().as_deref(), expected, "{value}");
+        }
+    }
 
     #[tokio::test]
     async fn an_idle_connection_is_not_used_up_to_its_announced_limit() {

@@ -103,6 +103,9 @@ pub struct Answer {
     pub metadata: Option<Metadata>,
     /// The `statusCode` of a function, if it has no effect for this event.
     pub ignored_status: Option<u16>,
+    /// The encoding of the backend's body, such as `gzip`. Such a body must not reach a client,
+    /// because a message has no header for it.
+    pub body_encoding: Option<Box<str>>,
 }
 
 /// Headers of the answer to `$connect`, which say what the connection gets.
@@ -120,7 +123,13 @@ impl Answer {
             data_type: None,
             metadata: None,
             ignored_status: None,
+            body_encoding: None,
         }
+    }
+
+    /// Fails if the body has an encoding. Call it before the body is used.
+    pub fn require_plain_body(&self) -> Result<(), CallError> {
+        http_client::require_plain_body(self.body_encoding.as_deref())
     }
 
     /// Gives the body the type that the headers state.

@@ -31,6 +31,7 @@ async fn the_backend_selects_the_subprotocol_and_extensions_are_declined() {
         let chosen = match event["queryStringParameters"]["case"].as_str() {
             Some("one") => "chat",
             Some("other") => "news",
+            Some("empty") => "",
             Some("crlf") => "chat\r\nX-Made-Up: 1",
             _ => return Ok(json!({ "statusCode": 200 })),
         };
@@ -54,8 +55,10 @@ apis:
     let (status, answer) = shake(&cluster, "/dev?case=one", offer).await;
     assert_eq!(status, 101);
     assert!(answer.contains("\r\nsec-websocket-protocol: chat\r\n"), "{answer}");
-    let (status, answer) = shake(&cluster, "/dev", offer).await;
-    assert!(status == 101 && !answer.contains("sec-websocket-protocol"), "{answer}");
+    for path in ["/dev", "/dev?case=empty"] {
+        let (status, answer) = shake(&cluster, path, offer).await;
+        assert!(status == 101 && !answer.contains("sec-websocket-protocol"), "{answer}");
+    }
     for case in ["other", "crlf"] {
         let (status, answer) = shake(&cluster, &format!("/dev?case={case}"), offer).await;
         assert!(status == 500 && !answer.contains("made-up"), "{answer}");

@@ -248,6 +248,8 @@ impl Shown {
         match (self, status) {
             (Shown::Mapped, _) | (_, 200..300) => None,
             (Shown::Body, ..500) | (Shown::Status, 400..500) => None,
+            // Unlike the other statuses of 3xx, these say that the backend has handled the message.
+            (Shown::Nothing, 303 | 304) => None,
             _ if is_rejection(status) => None,
             (_, 429) => Some(ErrorFrame::TooManyRequests(request)),
             _ => Some(ErrorFrame::InternalServerError(request)),
@@ -272,6 +274,21 @@ mod tests {
             assert_eq!(verdict(Reach::NotCalled), Verdict::Refused { status: 502 });
             assert_eq!(verdict(Reach::Answered), Verdict::Refused { status: 502 });
             assert_eq!(verdict(Reach::Unknown), Verdict::Unknown { status: 502 });
+        }
+    }
+
+    #[test]
+    fn a_plain_client_gets_an_error_for_a_redirect_unless_its_message_was_handled() {
+        let request = RequestId::from_random(Default::default());
+        let has_error = |shown: Shown, status| shown.error(status, request).is_some();
+        for status in [301, 302, 303, 304, 307, 308] {
+            assert_eq!(
+                has_error(Shown::Nothing, status),
+                ![303, 304].contains(&status),
+                "{status}"
+            );
+            assert!(!has_error(Shown::Body, status), "{status}");
+            assert!(has_error(Shown::Status, status), "{status}");
         }
     }
 

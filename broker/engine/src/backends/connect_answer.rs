@@ -259,7 +259,7 @@ fn authorize(answer: Answer, parts: &HandshakeParts) -> Result<ConnectAnswer, &'
     };
     let header = |name| all(name).next();
     let list = |name| all(name).filter(|value| !value.is_empty()).collect::<Vec<_>>().join(",");
-    let chosen = header(SUBPROTOCOL).map(str::to_owned);
+    let chosen = all(SUBPROTOCOL).find(|name| !name.is_empty()).map(str::to_owned);
     if chosen.as_ref().is_some_and(|chosen| !parts.subprotocols.contains(chosen)) {
         return Err("the backend selected a subprotocol that the client did not offer");
     }

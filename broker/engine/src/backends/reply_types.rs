@@ -20,6 +20,7 @@ pub(super) fn typed(
     in_flight: &InFlight,
     answer: Answer,
 ) -> Result<Answer, CallError> {
+    answer.require_plain_body()?;
     let handle = &in_flight.handle;
     let is_named =
         answer.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(DATA_TYPE_HEADER));

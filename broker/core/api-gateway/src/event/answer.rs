@@ -1,10 +1,11 @@
 //! The response of a Lambda proxy integration.
 //!
 //! Parsing is lenient where the meaning is clear: unknown members are ignored, `null` counts as
-//! absent, and header values may be numbers or booleans. The status code must be an integer from
-//! 100 to 599, also in quotes, and the body must be a string. Otherwise the response is rejected.
+//! absent, and header values may be numbers or booleans. The body must be a string. Posthorn's own
+//! headers must not be `null`, because ignoring one could leave the roles of a token in place.
 //!
-//! A response that decides about a client is also rejected if it has Posthorn's headers in an unknown member.
+//! A response that decides about a client needs a status code: an integer from 100 to 599, also in
+//! quotes. It is also rejected if it has Posthorn's headers in an unknown member.
 //!
 //! The caller must limit the size of the response.
 
@@ -12,6 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use posthorn_types::connection::message::Message;
 use posthorn_types::json::{self, Kind, NotJson, Value};
+use posthorn_types::spelling::is_near;
 
 use crate::route::stringify::stringify;
 
@@ -39,6 +41,8 @@ pub enum AnswerError {
     MultiValueHeaders,
     #[error("the response has a header of Posthorn outside `headers` and `multiValueHeaders`")]
     MisplacedHeader,
+    #[error("a header of Posthorn is null in `headers` or `multiValueHeaders`: omit it, or set it")]
+    NullHeader,
     #[error("`body` is not a string")]
     Body,
     #[error("`isBase64Encoded` is not a boolean")]
@@ -48,7 +52,8 @@ pub enum AnswerError {
 }
 
 impl Answer {
-    /// `status_default` applies if the response has no status. Without it, that is an error.
+    /// `status_default` applies if the response has no valid status. Without it, that is an error.
+    /// Go and Java write the status 0 if a handler does not set one.
     pub fn parse(bytes: &[u8], status_default: Option<u16>) -> Result<Answer, AnswerError> {
         let text = str::from_utf8(bytes).map_err(|_| AnswerError::NotAnObject)?;
         let AnswerFields {
@@ -68,7 +73,8 @@ impl Answer {
         }
         Ok(Answer {
             status: status_code
-                .map_or(status_default, parse_status)
+                .and_then(parse_status)
+                .or(status_default)
                 .ok_or(AnswerError::StatusCode)?,
             headers: parse_headers(headers, multi_value_headers)?,
             body: parse_body(body, is_base64_encoded)?,
@@ -133,10 +139,17 @@ fn parse_headers(
     if let Some(multiple) = multiple {
         expect(multiple, Kind::Object).ok_or(AnswerError::MultiValueHeaders)?;
         for (name, values) in multiple.members() {
+            let name = name.decode();
+            if is_absent(&name, values)? {
+                continue;
+            }
             expect(values, Kind::Array).ok_or(AnswerError::MultiValueHeaders)?;
             for value in values.elements() {
+                if is_absent(&name, value)? {
+                    continue;
+                }
                 let value = scalar(value).ok_or(AnswerError::MultiValueHeaders)?;
-                headers.push((name.decode().into_owned(), value));
+                headers.push((name.to_string(), value));
             }
         }
     }
@@ -145,6 +158,9 @@ fn parse_headers(
         expect(single, Kind::Object).ok_or(AnswerError::Headers)?;
         for (name, value) in single.members() {
             let name = name.decode().into_owned();
+            if is_absent(&name, value)? {
+                continue;
+            }
             let value = scalar(value).ok_or(AnswerError::Headers)?;
             let is_same = |(other, other_value): &(String, String)| {
                 other.eq_ignore_ascii_case(&name) && *other_value == value
@@ -155,6 +171,25 @@ fn parse_headers(
         }
     }
     Ok(headers)
+}
+
+/// Whether a header's value is `null`. That is an error for Posthorn's own headers.
+fn is_absent(name: &str, value: Value<'_>) -> Result<bool, AnswerError> {
+    if value.kind() != Kind::Null {
+        return Ok(false);
+    }
+    if resembles_own_header(name) {
+        return Err(AnswerError::NullHeader);
+    }
+    Ok(true)
+}
+
+/// Whether a name begins with `Posthorn`, even behind `X-` or with a typing error.
+fn resembles_own_header(name: &str) -> bool {
+    const PREFIX: &str = "posthorn";
+    let name = name.strip_prefix("X-").or_else(|| name.strip_prefix("x-")).unwrap_or(name);
+    let mut lengths = PREFIX.len() - 1..=PREFIX.len() + 1;
+    lengths.any(|length| name.get(..length).is_some_and(|start| is_near(start, PREFIX)))
 }
 
 fn parse_body(
@@ -184,5 +219,44 @@ fn scalar(value: Value<'_>) -> Option<String> {
         Kind::String => value.as_name().map(Into::into),
         Kind::Number | Kind::Boolean => Some(stringify(value).into_owned()),
         Kind::Null | Kind::Array | Kind::Object => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_null_header_is_absent() {
+        let response = br#"{"statusCode":200,"headers":{"Origin":null,"Post-Id":null,"A":"1"},
+            "multiValueHeaders":{"B":null,"C":[null,"2"]}}"#;
+        let headers = Answer::parse(response, None).unwrap().headers;
+        assert_eq!(headers, [("C".into(), "2".into()), ("A".into(), "1".into())]);
+    }
+
+    #[test]
+    fn a_null_header_of_posthorn_is_rejected_even_if_it_is_misspelled() {
+        for name in ["Posthorn-Role", "posthorn-user-id*", "X-Posthorn-Role", "PosthonRole"] {
+            for member in [
+                format!(r#""headers":{{"{name}":null}}"#),
+                format!(r#""multiValueHeaders":{{"{name}":null}}"#),
+                format!(r#""multiValueHeaders":{{"{name}":["a",null]}}"#),
+            ] {
+                let response = format!(r#"{{"statusCode":200,{member}}}"#);
+                let parsed = Answer::parse(response.as_bytes(), None);
+                assert_eq!(parsed, Err(AnswerError::NullHeader), "{response}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_invalid_status_is_an_error_only_without_a_default() {
+        for status in ["0", "600", "null", r#""OK""#] {
+            let response = format!(r#"{{"statusCode":{status},"body":"saved"}}"#);
+            let body = Some(Message::text("saved"));
+            let expected = Answer { status: 200, headers: Vec::new(), body };
+            assert_eq!(Answer::parse(response.as_bytes(), Some(200)), Ok(expected));
+            assert_eq!(Answer::parse(response.as_bytes(), None), Err(AnswerError::StatusCode));
+        }
     }
 }
