@@ -1,8 +1,17 @@
 // What clients get for a backend's reply: many media types, charsets and statuses, with each type of integration.
 
+const { gzipSync } = require('node:zlib');
 const { CONTENTS, NAMED_CONTENTS } = require('../values.cjs');
 
-const STATUSES = [200, 201, 204, 301, 304, 400, 403, 404, 408, 429, 500, 503];
+const STATUSES = [200, 201, 204, 301, 302, 303, 304, 400, 403, 404, 408, 429, 500, 503];
+
+const ENCODINGS = {
+  gzip: { headers: { 'content-encoding': 'gzip' }, body: gzipSync('saved') },
+  'gzip-without-body': { headers: { 'content-encoding': 'gzip' } },
+  'gzip-transfer': { headers: { 'transfer-encoding': 'gzip, chunked' }, body: gzipSync('saved') },
+  Identity: { headers: { 'content-encoding': 'Identity' }, body: 'saved' },
+  empty: { headers: { 'content-encoding': '' }, body: 'saved' },
+};
 
 const REQUESTS = {
   plain: (action) => ({ action, requestId: 7 }),
@@ -26,6 +35,9 @@ async function repliesOf(run, api, way) {
     const reply = { status, headers: { 'content-type': 'application/json' }, body: '{"a":1}' };
     for (const route of ['bid', 'oneWay']) await run.step(`${api}/${way}/${route}/status=${status}`, () => answered(route, reply));
   }
+  if (way === 'plain' && ['main', 'proxy'].includes(api)) {
+    for (const route of ['bid', 'oneWay']) await run.each(`${api}/${way}/${route}/encoding`, ENCODINGS, (reply) => answered(route, reply));
+  }
   // gRPC has no media types.
   const contents = Object.entries(CONTENTS).filter(([name]) => api !== 'grpc' || /^(no-type|bytes|huge)/.test(name));
   const all = { ...Object.fromEntries(contents), ...(run.hasApi('latest') && NAMED_CONTENTS) };
@@ -35,6 +47,7 @@ async function repliesOf(run, api, way) {
 async function joins(run) {
   const replies = {
     ...Object.fromEntries(STATUSES.map((status) => [`status=${status}`, { status }])),
+    'compressed-refusal': { headers: { 'content-encoding': 'gzip' }, body: gzipSync('{"allow":false}') },
     'unknown-presence': { headers: { 'posthorn-presence': 'unknown' } },
     role: { headers: { 'posthorn-role': 'webpubsub.sendToGroup' } },
   };

@@ -36,12 +36,23 @@ async function authorizer(run) {
     await run.each(`authorizer/${field}`, VALUES, (value) => answered(withField(allowed, field, value)));
   }
   await run.each('authorizer/reply', { denied: { ...allowed, policyDocument: policy('Deny') }, empty: {}, null: null }, (body) => answered(body));
+  const statements = {
+    'other-resource': { Resource: 'arn:aws:execute-api:*:*:other/*' },
+    'other-partition': { Resource: 'arn:aws-us-gov:*' },
+    'no-resources': { Resource: [] },
+    'time-zone': { Condition: { DateLessThan: { 'aws:CurrentTime': '2099-01-01T00:00:00+00:00' } } },
+    'if-exists': { Condition: { StringEqualsIfExists: { 'aws:Referer': 'https://app.test' } } },
+    'unknown-key': { Condition: { StringEquals: { 'aws:SourceVpce': 'vpce-1' } } },
+  };
+  await run.each('authorizer/statement', statements, (changes) =>
+    answered(withField(allowed, 'policyDocument.Statement', { ...allowed.policyDocument.Statement[0], ...changes })),
+  );
   for (const status of [401, 403, 500]) await run.step(`authorizer/status=${status}`, () => answered(allowed, status));
 }
 
 module.exports = async (run) => {
   const sub = run.chance('user').word();
-  await varyClaims(run, 'login', tokens.login, { sub }, ['sub', 'teams', 'posthornGroups', 'posthornTags', 'posthornRoles', 'aud', 'exp', 'own']);
+  await varyClaims(run, 'login', tokens.login, { sub }, ['sub', 'teams', 'posthornGroups', 'posthornTags', 'posthornRoles', 'aud', 'exp', 'scope', 'own']);
   const signForHub = (claims) => tokens.hub('/client/hubs/main', claims);
   await run.each('hub-key/webpubsub.group', VALUES, (value) => admitted(run, { token: signForHub({ 'webpubsub.group': value }) }));
   await varyClaims(run, 'main', signForHub, { sub }, ['sub', 'role', 'own']);
