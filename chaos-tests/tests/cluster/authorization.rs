@@ -7,7 +7,7 @@ use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::issuer::{Issuer, SigningKey};
 use posthorn_chaos::signers::{REGION, SECRET, with_signers};
-use posthorn_proto::v1::FailureReason;
+use posthorn_proto::v1::{FailureReason, ListFailuresRequest};
 use serde_json::{Value, json};
 use tungstenite::http::HeaderMap;
 
@@ -460,11 +460,11 @@ async fn only_operators_learn_which_resources_a_mismatched_policy_allows() {
     assert!(refused.status == 403 && !refused.body.to_string().contains("k7q2"));
 
     cluster.await_failures(0, 1).await;
-    let api = cluster.node(0).at("api").to_string();
-    let listed = crate::commands::run(&api, "", &["failures"]).await.stdout;
+    let listed = cluster.admin(0).await.list_failures(ListFailuresRequest::default()).await;
+    let failures = listed.unwrap().into_inner().failures;
     let expected = "the policy must allow arn:aws:execute-api:us-east-1:000000000000:chat/dev/$connect, \
                     but allows arn:*:k7q2/dev/*";
-    assert!(listed.contains(expected), "{listed}");
+    assert_eq!(failures[0].requests[0].error, expected);
 }
 
 /// The number of `$connect` events since the last call.
