@@ -71,6 +71,8 @@ pub enum Difference {
     UnicodeWords,
     #[error("API Gateway ignores the case only of ASCII letters: write `(?iu)` for all letters")]
     UnicodeCase,
+    #[error("API Gateway may read the ampersands in this class differently: write `\\&` for one")]
+    StrayAmpersand,
     #[error(
         "`{0}` in the replacement names no group and inserts nothing, but fails in API Gateway"
     )]

@@ -43,6 +43,11 @@ impl Parser<'_> {
         loop {
             if self.cursor.take("&&") {
                 let operand = self.nested(Parser::intersection_operand)?;
+                let has_stray_ampersand =
+                    self.cursor.ahead(0) == Some('&') && self.cursor.ahead(1) != Some('&');
+                if operand.is_none() || has_stray_ampersand {
+                    self.note(Difference::StrayAmpersand);
+                }
                 if let (Some(set), Some(operand)) = (&mut content, &operand) {
                     sets::pay_for_operation(set, operand, self.budget)?;
                     set.intersect(operand);

@@ -235,11 +235,10 @@ pub(super) fn check_path(text: &str) -> Outcome<Option<PathDifference>> {
         return Ok(Some(PathDifference::StepsAfterDescent));
     }
     let trimmed = text.trim();
-    let has_root = without_root(trimmed).is_some();
-    if trimmed != text.trim_matches(' ') || (!has_root && text.starts_with(' ')) {
+    if trimmed != text.trim_end_matches(' ') {
         return Ok(Some(PathDifference::Whitespace));
     }
-    if !has_root && (trimmed.starts_with('@') || trimmed.starts_with("..")) {
+    if without_root(trimmed).is_none() && (trimmed.starts_with('@') || trimmed.starts_with("..")) {
         return Ok(Some(PathDifference::NoRoot));
     }
     Ok(None)
@@ -252,7 +251,8 @@ mod tests {
     #[test]
     fn a_check_names_the_differences_from_jayway() {
         for (path, expected) in [
-            (" $.a[*].b ", None),
+            ("$.a[*].b ", None),
+            (" $.a", Some(PathDifference::Whitespace)),
             ("@.a", None),
             ("$..a[0].b", None),
             ("$..[0].a", None),

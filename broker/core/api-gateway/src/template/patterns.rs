@@ -111,6 +111,8 @@ mod tests {
             ("(?iu)é", None, None),
             ("(a)+(?:(b)c)?", Some(r"$1$2$10\$5"), None),
             (r"\W", None, Some(Difference::UnicodeWords)),
+            ("[a-c&&[^b]&&[^c]&]", None, Some(Difference::StrayAmpersand)),
+            ("[a-c&&]", None, Some(Difference::StrayAmpersand)),
             ("(?i)é", None, Some(Difference::UnicodeCase)),
             (r"\w[[:alpha:]]", None, Some(Difference::RustSyntax("[:alpha:]".into()))),
             ("(a)", Some("<$5>"), Some(Difference::MissingGroup("$5".into()))),

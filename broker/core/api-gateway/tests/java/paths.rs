@@ -1,7 +1,8 @@
 //! Generates JSON documents, and paths for `$input.path` and `$input.json`.
 //!
 //! The generator leaves out what the manual lists as different: more steps after `..*` or
-//! `..[index]`, whitespace other than spaces around a path, and other spellings of the same JSON.
+//! `..[index]`, whitespace around a path other than spaces at its end, and other spellings of the
+//! same JSON.
 
 use crate::random::Random;
 use crate::{Case, compare};
@@ -49,7 +50,7 @@ fn path(random: &mut Random) -> String {
     }
     match random.below(12) {
         0 => format!("@{steps}"),
-        1 => format!(" ${steps} "),
+        1 => format!("${steps} "),
         2 => steps.strip_prefix('.').unwrap_or(&steps).to_owned(),
         // Without its root, the first step of this path means `..`.
         3 if steps.starts_with(".a") => steps,

@@ -3,6 +3,7 @@
 //! The generator leaves out what the manual lists as different:
 //!
 //! * Rust's syntax, such as `[[:alpha:]]`, `--` in a class, and `a{2}{3}`.
+//! * In a class, `&&` that is followed by nothing, or by a single `&`.
 //! * Letters, digits and spaces beyond ASCII, if `\w`, `\d`, `\s`, `\b` or `(?i)` may meet them and
 //!   the pattern does not select an alphabet.
 //! * Emoji, where Java can match between their two UTF-16 units.
@@ -267,7 +268,8 @@ impl Generator<'_> {
             // These would be Rust's operators, or would end the class, or would negate it.
             let is_doubled = item.starts_with(['-', '~', '&']) && text.ends_with(&item[..1]);
             let is_special = (item == "]" && index > 0) || (item == "^" && index == 0);
-            if is_doubled || is_special {
+            let is_stray = item == "&" && text.contains("&&");
+            if is_doubled || is_special || is_stray {
                 text.push('\\');
             }
             text += &item;
