@@ -59,25 +59,24 @@ pub(crate) enum Extent {
 
 /// A way in which a pattern or its replacement can give another result than in Java.
 ///
-/// `\d`, `\s` and `\b` also cover Unicode, but that matters too rarely for a warning.
+/// `\d`, `\s` and `\b` also cover Unicode, but that matters too rarely for a warning. In the
+/// texts, "there" is API Gateway.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Difference {
-    #[error("`{0}` is Rust's syntax: API Gateway rejects it or gives it another meaning")]
+    #[error("`{0}` is Rust's syntax, which fails or has another meaning there")]
     RustSyntax(Box<str>),
     #[error(
-        "`\\w` also matches letters such as `é`, unlike in API Gateway: begin the pattern with \
-         `(?-u)` for ASCII, or with `(?U)` for Unicode"
+        "`\\w` matches letters such as `é` only here. Begin the pattern with `(?-u)` for ASCII, or \
+         with `(?U)` for Unicode"
     )]
     UnicodeWords,
-    #[error("API Gateway ignores the case only of ASCII letters: write `(?iu)` for all letters")]
+    #[error("`(?i)` covers only ASCII there. Write `(?iu)` for all letters")]
     UnicodeCase,
-    #[error("API Gateway may read the ampersands in this class differently: write `\\&` for one")]
+    #[error("the ampersands in this class can have another meaning there. Write `\\&` for one")]
     StrayAmpersand,
-    #[error(
-        "`{0}` in the replacement names no group and inserts nothing, but fails in API Gateway"
-    )]
+    #[error("`{0}` in the replacement names no group. It inserts nothing here, and fails there")]
     MissingGroup(Box<str>),
-    #[error("`{0}` is inside a repeated group, so API Gateway may insert an earlier match of it")]
+    #[error("`{0}` is inside a repeated group, and can be an earlier match of it there")]
     RepeatedGroup(Box<str>),
 }
 

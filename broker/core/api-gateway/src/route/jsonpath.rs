@@ -134,6 +134,13 @@ impl JsonPath {
         self.indirect.iter().all(Step::is_definite)
     }
 
+    /// Whether the path selects a list that can be missing, as `$.items[*]` does.
+    pub(crate) fn can_miss_its_list(&self) -> bool {
+        let begins_definite =
+            !self.direct.is_empty() || self.indirect.first().is_some_and(Step::is_definite);
+        begins_definite && !self.is_definite()
+    }
+
     /// The steps of a path that has only names, and indexes from the start.
     pub(crate) fn as_keys(&self) -> Option<&[Key]> {
         self.indirect.is_empty().then_some(&self.direct)

@@ -4,12 +4,18 @@
 
 use std::fmt;
 
-use crate::template::json::parse_path;
+use crate::budget::Budget;
+use crate::pattern::Difference as PatternDifference;
+use crate::template::json::{PathDifference, check_path};
+use crate::template::patterns::check_pattern;
 use crate::template::tree::{
     Expression, ExpressionKind, Node, Operator, Position, Reference, Step,
 };
 use crate::template::walk::{Part, walk};
 use crate::template::{Dialect, RenderFault, conditions, format, methods};
+
+/// For compiling the constant patterns of one template. Any further ones are not checked.
+const PATTERN_BUDGET: Budget = Budget::new(50_000_000, 12 << 20);
 
 /// A place in a template that fails, or that may not do what its author expects.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,6 +67,10 @@ pub enum Difference {
     MethodOfCharacter,
     #[error("the result of `{0}` prints as a list here, and as a memory address there")]
     PrintedArray(Box<str>),
+    #[error(transparent)]
+    Pattern(PatternDifference),
+    #[error(transparent)]
+    Path(PathDifference),
 }
 
 impl fmt::Display for Flaw {
@@ -73,16 +83,25 @@ impl fmt::Display for Flaw {
 }
 
 pub(super) fn find(nodes: &[Node]) -> Vec<Flaw> {
-    let mut flaws = Flaws(conditions::find_flaws(nodes));
+    let mut flaws = Flaws {
+        found: conditions::find_flaws(nodes),
+        pattern_budget: PATTERN_BUDGET,
+        has_unicode_words: false,
+    };
     walk(nodes, &mut |part| match part {
         Part::Node(node) => flaws.check_node(node),
         Part::Expression(expression) => flaws.check_expression(expression),
         Part::Reference(reference) => flaws.check_reference(reference),
     });
-    flaws.0
+    flaws.found
 }
 
-struct Flaws(Vec<Flaw>);
+struct Flaws {
+    found: Vec<Flaw>,
+    pattern_budget: Budget,
+    /// Whether `\w` has been reported. It is so common that one warning is enough.
+    has_unicode_words: bool,
+}
 
 impl Flaws {
     fn check_node(&mut self, node: &Node) {
@@ -174,10 +193,14 @@ impl Flaws {
 
         let Some(first_argument) = arguments.first().and_then(constant) else { return };
         match method {
-            "json" | "path" if &*reference.name == "input" => {
-                if let Err(fault) = parse_path(first_argument) {
-                    self.add(at, FlawKind::Fails(fault));
-                }
+            "json" | "path" if &*reference.name == "input" => match check_path(first_argument) {
+                Ok(None) => {}
+                Ok(Some(difference)) => self.differs(at, Difference::Path(difference)),
+                Err(fault) => self.add(at, FlawKind::Fails(fault)),
+            },
+            "matches" | "split" => self.check_pattern(at, first_argument, None),
+            "replaceAll" | "replaceFirst" => {
+                self.check_pattern(at, first_argument, arguments.get(1).and_then(constant));
             }
             "format" if !format::is_supported(first_argument) => {
                 self.add(at, FlawKind::UnsupportedFormat);
@@ -186,17 +209,29 @@ impl Flaws {
         }
     }
 
+    fn check_pattern(&mut self, at: Position, pattern: &str, replacement: Option<&str>) {
+        match check_pattern(pattern, replacement, &mut self.pattern_budget) {
+            Ok(None) => {}
+            Ok(Some(PatternDifference::UnicodeWords)) if self.has_unicode_words => {}
+            Ok(Some(difference)) => {
+                self.has_unicode_words |= difference == PatternDifference::UnicodeWords;
+                self.differs(at, Difference::Pattern(difference));
+            }
+            Err(fault) => self.add(at, FlawKind::Fails(fault)),
+        }
+    }
+
     fn differs(&mut self, at: Position, difference: Difference) {
         self.add(at, FlawKind::Differs(difference));
     }
 
     fn add(&mut self, at: Position, kind: FlawKind) {
-        self.0.push(Flaw { at, kind });
+        self.found.push(Flaw { at, kind });
     }
 }
 
 /// The text of a string that contains no reference or directive.
-fn constant(expression: &Expression) -> Option<&str> {
+pub(super) fn constant(expression: &Expression) -> Option<&str> {
     match &expression.kind {
         ExpressionKind::Text(text) => Some(text),
         ExpressionKind::Interpolated(block) if let [Node::Text(text)] = &**block => Some(text),

@@ -11,11 +11,11 @@ use crate::route::document::{Document, NodeId, SCAN_STEPS};
 use crate::route::jsonpath::{JsonPath, PathError};
 use crate::route::reader::{Found, Reader};
 use crate::route::stringify::compact;
-use crate::template::RenderFault;
 use crate::template::heap::{Heap, Outcome, Value};
 use crate::template::ordered_map::OrderedMap;
 use crate::template::readings::ReadingId;
 use crate::template::tree::Text;
+use crate::template::{Dialect, RenderFault};
 
 const PATH_STEPS: usize = 300;
 const PATH_BYTE_STEPS: usize = 40;
@@ -38,17 +38,19 @@ pub(super) struct Input<'a> {
 /// A way in which a path can give another result than in Jayway's implementation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PathDifference {
-    #[error("API Gateway may select other values if steps follow `..*` or `..[index]`")]
+    #[error("steps after `..*` or `..[index]` can select other values there")]
     StepsAfterDescent,
-    #[error("API Gateway does not ignore the whitespace around this path: remove it")]
+    #[error("the whitespace around this path is not ignored there. Remove it")]
     Whitespace,
-    #[error("API Gateway rejects this path: begin it with `$`, as in `$..name` or `$.@name`")]
+    #[error("this path fails there. Begin it with `$`, as in `$..name` or `$.@name`")]
     NoRoot,
 }
 
 enum Selected<'d, 'a> {
     /// The body is not JSON, and the whole of it was requested.
     Body,
+    /// What [`Dialect::Legacy`] gives for a path such as `$.missing[*]`.
+    EmptyList,
     Json(Found<'d, 'a>),
 }
 
@@ -81,6 +83,7 @@ impl<'a> Input<'a> {
         let reading = heap.readings.begin();
         let value = match self.select(heap, &path)? {
             Selected::Body => self.body(heap)?,
+            Selected::EmptyList => heap.new_json_list(Vec::new(), Some(reading))?,
             Selected::Json(Found::Missing) => Value::Null,
             Selected::Json(Found::Scanned(value)) => heap.of_text(value.raw(), Some(reading))?,
             Selected::Json(Found::One(document, id)) => {
@@ -107,6 +110,7 @@ impl<'a> Input<'a> {
                 let body = self.body(heap)?;
                 heap.print_json(&mut text, &body, 0)?;
             }
+            Selected::EmptyList => heap.append(&mut text, "[]")?,
             Selected::Json(Found::Missing) => heap.append(&mut text, "\"\"")?,
             Selected::Json(Found::Scanned(value)) => heap.append_compact(&mut text, value.raw())?,
             Selected::Json(Found::One(document, id)) => {
@@ -130,6 +134,9 @@ impl<'a> Input<'a> {
         heap.pay(PATH_STEPS + path.len() * PATH_BYTE_STEPS)?;
         let path = parse_path(path)?;
         Ok(match self.reader.select(&path, &mut heap.budget)? {
+            Ok(Found::Missing) if heap.dialect == Dialect::Legacy && !path.is_definite() => {
+                Selected::EmptyList
+            }
             Ok(found) => Selected::Json(found),
             // A body that is not JSON is a string, which contains no other values.
             Err(NotJson) if path == JsonPath::whole() => Selected::Body,
@@ -229,7 +236,6 @@ fn without_root(path: &str) -> Option<&str> {
 
 /// Checks a constant path. Returns the error with which each use of it fails, or else a way in
 /// which its result can differ from that of Jayway's implementation.
-#[cfg_attr(not(test), expect(dead_code))]
 pub(super) fn check_path(text: &str) -> Outcome<Option<PathDifference>> {
     if parse_path(text)?.continues_after_descent() {
         return Ok(Some(PathDifference::StepsAfterDescent));

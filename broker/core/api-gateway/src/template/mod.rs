@@ -62,6 +62,7 @@ use crate::event::fields::Fields;
 use crate::route::jsonpath::PathFault;
 use crate::template::evaluate::Evaluator;
 pub use crate::template::flaws::{Difference, Flaw, FlawKind};
+pub use crate::template::json::PathDifference;
 use crate::template::readings::Sharing;
 pub use crate::template::tree::Position;
 

@@ -78,7 +78,6 @@ impl Heap {
 /// Returns the error with which each use of the pattern fails, or else a way in which its result
 /// can differ from Java's. The check takes its steps from the budget, and finds nothing once they
 /// are used up.
-#[cfg_attr(not(test), expect(dead_code))]
 pub(super) fn check_pattern(
     text: &str,
     replacement: Option<&str>,

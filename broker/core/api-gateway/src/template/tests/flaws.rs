@@ -36,6 +36,22 @@ fn a_difference_that_remains_keeps_its_output_and_has_a_warning() {
 }
 
 #[test]
+fn constant_patterns_and_paths_are_checked() {
+    use crate::pattern::Difference::{MissingGroup, UnicodeWords};
+    use crate::template::PathDifference::StepsAfterDescent;
+
+    for (template, difference) in [
+        (r"$s.matches('\w+') $s.split('\W').size()", Difference::Pattern(UnicodeWords)),
+        ("$s.replaceAll('(a)', '$5')", Difference::Pattern(MissingGroup("$5".into()))),
+        ("$input.json('$..*.id')", Difference::Path(StepsAfterDescent)),
+    ] {
+        assert_eq!(flaws(template), [FlawKind::Differs(difference)], "{template}");
+    }
+    let lookahead = flaws("$s.replaceFirst('a(?=b)', $t)");
+    assert!(matches!(&lookahead[..], [FlawKind::Fails(RenderFault::Pattern(_))]), "{lookahead:?}");
+}
+
+#[test]
 fn each_flaw_has_its_position() {
     let template = Template::parse("$a.b()\n  $input.path('$[1:2]') $c.d()").unwrap();
     let texts: Vec<_> = template.flaws().iter().map(ToString::to_string).collect();
