@@ -134,8 +134,9 @@ struct RawToken {
     jwt_configuration: RawJwt,
     /// The token must have all of these claims, such as `{ sub: backend }`. They are compared like
     /// `required_claims`. A rule needs `claims`, `scopes` or both.
+    #[serde(default)]
     #[schemars(extend("x-blank" = Blank::Unsafe("tokens would need no claims")))]
-    claims: Option<BTreeMap<String, String>>,
+    claims: BTreeMap<String, String>,
     /// The token must have one of these scopes among the words of its claim `scope` or `scp`.
     #[schemars(extend("x-blank" = Blank::Unsafe("tokens would need no scope")))]
     scopes: Option<Vec<String>>,
@@ -333,7 +334,7 @@ impl RawToken {
             let rule = "must list at least one scope, and each must be one word";
             return Err(Fault::new(format!("{place}.scopes"), rule));
         }
-        if claims.as_ref().map_or(scopes.is_none(), BTreeMap::is_empty) {
+        if claims.is_empty() && scopes.is_none() {
             let rule = "must have at least one claim: otherwise, every token of the issuer would be accepted";
             return Err(Fault::new(format!("{place}.claims"), rule));
         }
@@ -346,12 +347,7 @@ impl RawToken {
             ));
         }
         let scopes = scopes.iter().flatten().map(|scope| scope.as_str().into()).collect();
-        Ok(JwtRule {
-            principal: name.clone(),
-            jwt,
-            claims: claims.clone().unwrap_or_default(),
-            scopes,
-        })
+        Ok(JwtRule { principal: name.clone(), jwt, claims: claims.clone(), scopes })
     }
 }
 

@@ -47,8 +47,9 @@ samples:
         hub_keys: [{ key_file: secret }]
         json_web_tokens:
           - claims: { sub: p }
-            scopes: [s]
             jwt_configuration: { issuer: i, audience: [a], jwks_file: keys.json, algorithms: [EdDSA], required_claims: { a: b } }
+          - scopes: [s]
+            jwt_configuration: { issuer: i, audience: [a], jwks_file: keys.json }
   - api_keys: { k: { value_file: secret } }
     usage_plans:
       u:
