@@ -61,7 +61,7 @@ pub enum Difference {
     UnderscoreProperty(Box<str>),
     #[error("references in parentheses after `#name` are printed unchanged there")]
     ArgumentsAfterSpace,
-    #[error("characters directly after this `$` or reference are lost or misread there")]
+    #[error("characters directly beside this `$`, `#` or reference are lost or misread there")]
     AdjacentCharacters,
     #[error("the result of `charAt` has no methods of strings there. Use `substring`")]
     MethodOfCharacter,

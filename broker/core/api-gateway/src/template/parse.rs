@@ -13,7 +13,7 @@ use crate::template::{ParseError, ParseFault};
 pub(super) const DEPTH_MAX: u32 = 64;
 
 /// The longest reference that can follow a backslash, or be the argument of `#break`.
-const LOOKAHEAD_BYTES_MAX: usize = 256;
+pub(super) const LOOKAHEAD_BYTES_MAX: usize = 256;
 
 pub(super) type At<T> = Result<T, ParseError>;
 
@@ -29,6 +29,11 @@ pub(super) struct Parser<'a> {
     /// Whether an error only makes another parser go back. Attempts do not nest, because each
     /// level would double the work.
     is_attempt: bool,
+    /// Where the last printed reference without braces has ended.
+    pub(super) unbraced_reference_end: Option<usize>,
+    /// Whether no ordinary text has followed a printed property yet. Until then, Velocity does not
+    /// recognize `##`.
+    pub(super) is_after_property: bool,
     /// The first place at which Velocity reads the text differently. The tree does not show it.
     difference: Option<Flaw>,
 }
@@ -73,6 +78,8 @@ impl<'a> Parser<'a> {
             known: (0, start),
             quotes_at: None,
             is_attempt: false,
+            is_after_property: false,
+            unbraced_reference_end: None,
             difference: None,
         }
     }
@@ -123,6 +130,11 @@ impl<'a> Parser<'a> {
                     }
                 },
             };
+            // For Velocity, text after such a `#set` still follows the reference directly.
+            let follows_reference = self.unbraced_reference_end == Some(start) && plain.is_empty();
+            if follows_reference && matches!(node, Some(Node::Set { .. })) {
+                self.unbraced_reference_end = Some(self.at);
+            }
             if let Some(node) = node {
                 end_text(&mut plain, &mut nodes);
                 nodes.push(node);
@@ -331,7 +343,6 @@ impl<'a> Parser<'a> {
         if !rest.starts_with(begins_name) {
             return None;
         }
-        let is_in_name = |c: char| begins_name(c) || c.is_ascii_digit() || c == '-';
         let length = rest.find(|c| !is_in_name(c)).unwrap_or(rest.len());
         self.at += length;
         Some(&rest[..length])
@@ -452,13 +463,17 @@ pub(super) fn begins_reference(text: &str) -> bool {
     rest.starts_with(begins_name)
 }
 
-fn letters(text: &str) -> &str {
+pub(super) fn letters(text: &str) -> &str {
     let is_in_word = |c: char| begins_name(c) || c.is_ascii_digit();
     &text[..text.find(|c| !is_in_word(c)).unwrap_or(text.len())]
 }
 
 pub(super) fn begins_name(character: char) -> bool {
     character.is_ascii_alphabetic() || character == '_'
+}
+
+pub(super) fn is_in_name(character: char) -> bool {
+    begins_name(character) || character.is_ascii_digit() || character == '-'
 }
 
 fn end_text(plain: &mut String, nodes: &mut Vec<Node>) {

@@ -29,6 +29,29 @@ fn directives_and_text_have_the_output_of_velocity() {
 }
 
 #[test]
+fn adjacent_signs_have_the_output_of_velocity_or_a_warning() {
+    #[rustfmt::skip]
+    const PIECES: &[&str] = &[
+        "$s", "${s}", "$!s", "$m.k", "$l[0]", "$s.length()", "$", "#", "\\", "!", "{", "}", "(a)",
+        ".", ",", "\"", "x", "1", " ", " ", "\n", "#set($n=1)", "#if($B)a#{end}", "## c\n", "#*c*#",
+    ];
+    compare(|random| {
+        loop {
+            let text: String = (0..2 + random.below(4)).map(|_| random.pick(PIECES)).collect();
+            let template = format!("{PRELUDE}<{text}>");
+            let flaws = Template::parse(&template).map(|template| template.flaws());
+            if !flaws
+                .unwrap_or_default()
+                .iter()
+                .any(|flaw| matches!(flaw.kind, FlawKind::Differs(_)))
+            {
+                return Case { template, body: "{}".to_owned() };
+            }
+        }
+    });
+}
+
+#[test]
 fn each_condition_that_depends_on_the_dialect_has_a_warning() {
     let cases = generate_cases(|random| {
         let mut template = PRELUDE.to_owned();
