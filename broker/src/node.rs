@@ -160,6 +160,7 @@ impl Node {
             standby_timeout: config.cluster.node_timeout_ms.0 / 5,
             history_bytes_max: config.history.bytes_max,
             key_bytes_max: config.api.idempotency_keys_bytes_max,
+            streams_max: config.streams_max(),
         };
         let consensus = started.consensus.clone();
         let services = Services::new(consensus, fabric.clone(), stages, load, metrics);

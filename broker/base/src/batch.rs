@@ -34,6 +34,8 @@ thread_local! {
     static OPEN: RefCell<Weak<Batch>> = const { RefCell::new(Weak::new()) };
     /// Set while this thread runs a batch.
     static TURN_ENDS_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// The batch that this thread runs, if any.
+    static RUNNING: RefCell<Weak<Batch>> = const { RefCell::new(Weak::new()) };
 }
 
 /// Spawns tasks that run in batches, on the threads of one runtime.
@@ -68,6 +70,15 @@ pub async fn take_turns() {
     });
     others.await;
     consume_budget().await;
+}
+
+/// Moves the other tasks of the caller's batch to a new one, because the caller is about to block.
+pub(crate) fn release_other_tasks() {
+    let Some(running) = RUNNING.take().upgrade() else { return };
+    let others = running.tasks.lock().take();
+    if let Some(others) = others.filter(|others| !others.is_empty()) {
+        Batches::current().begin(others);
+    }
 }
 
 impl Batches {
@@ -128,6 +139,7 @@ impl Batch {
         let ends_at = Instant::now() + TURN;
         self.open();
         TURN_ENDS_AT.set(Some(ends_at));
+        RUNNING.set(Arc::downgrade(self));
         let left = loop {
             let mut tasks = self.tasks.lock();
             tasks.take_if(|tasks| tasks.is_empty());
@@ -139,6 +151,7 @@ impl Batch {
             task.run();
         };
         TURN_ENDS_AT.set(None);
+        RUNNING.take();
         left
     }
 }

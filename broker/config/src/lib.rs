@@ -366,6 +366,11 @@ impl Config {
         self.node.deployments_bytes_max.unwrap_or_else(default)
     }
 
+    /// The number of open streams in which backends can send requests.
+    pub fn streams_max(&self) -> u64 {
+        self.api.streams_max.map_or_else(|| size::streams(&self.edge, &MACHINE), u64::from)
+    }
+
     /// Whether a selected file defines an API, and so hides its deployments. Case does not count.
     pub fn has_file_for(&self, api: &str) -> bool {
         let missing = self.verdicts.missing_apis.iter().map(String::as_str);
@@ -425,6 +430,7 @@ impl Config {
         let apis: Vec<_> = api_files.iter().flat_map(|file| &file.apis).cloned().collect();
         principals.iter().for_each(|known| warn_of_hubs(&api_files, known, findings));
         warn_of_principals(&written.principals, &apis, &grants, &api, &of_principals);
+        warn_of_step_limits(&api_files, &edge, findings);
         let usage_plans =
             usage::validate(&written.api_keys, &written.usage_plans, &secrets, &whole);
         let aws = Arc::new(aws?);
@@ -482,6 +488,14 @@ fn warn_of_principals(
     };
     principals::warn_of_ineffective(written, is_for_a_stage, listener, findings);
     principals::warn_of_wide_hub_keys(written, apis, findings);
+}
+
+fn warn_of_step_limits(files: &[ApiFile], edge: &EdgeSettings, findings: &Findings) {
+    for file in files {
+        for warning in file.apis.iter().flat_map(|api| api.warnings_of_step_limits(edge)) {
+            findings.at(&file.path, "").warn(warning);
+        }
+    }
 }
 
 fn warn_of_hubs(files: &[ApiFile], principals: &PrincipalSettings, findings: &Findings) {

@@ -5,6 +5,7 @@ pub(crate) mod hubs;
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -185,6 +186,9 @@ pub struct EdgeSettings {
     /// Maximum total size of a client's messages that are in flight or wait. At the limit, the node
     /// applies backpressure: it stops reading the client's socket. At least 1.
     pub messages_in_flight_bytes_max: u32,
+    /// The highest [`step_limit_factor`](api-gateway.md#limits-for-one-message) that a stage gets, from 1 to 65535. Set
+    /// the same value at all nodes. A reload applies it.
+    pub step_limit_factor_max: NonZeroU16,
     /// Maximum number of bytes queued for one client. A post that would exceed it is rejected.
     pub outbox_bytes_max: u32,
     /// Maximum number of messages queued for one client.
@@ -278,6 +282,9 @@ pub struct ApiSettings {
     pub post_timeout_ms: Millis,
     /// Maximum number of posts in flight in one stream. At the limit, the node stops reading the stream.
     pub stream_posts_in_flight_max: u32,
+    /// Maximum number of open streams in which backends send posts or publishes. Each takes up to 48 KiB. At the limit,
+    /// a connection can open only one. Default: one for each 256 KiB of the node's memory, and at least 4096.
+    pub streams_max: Option<u32>,
     /// At this age, or randomly up to 20 % earlier, a gRPC library is asked to
     /// [replace its connection](backends.md#grpc-calls-to-nodes), so that it finds new nodes. Calls and streams in progress continue
     /// on the old one.
@@ -420,6 +427,7 @@ impl Default for EdgeSettings {
             close_timeout_ms: Millis::new(5000),
             messages_in_flight_max: 16,
             messages_in_flight_bytes_max: 256 * 1024,
+            step_limit_factor_max: NonZeroU16::new(4).expect("4 is not zero"),
             outbox_bytes_max: 1024 * 1024,
             outbox_messages_max: 4096,
             slow_clients: SlowClients::Refuse,
@@ -442,6 +450,7 @@ impl Default for ApiSettings {
             payload_bytes_max: 128 * 1024,
             post_timeout_ms: Millis::new(10_000),
             stream_posts_in_flight_max: 4096,
+            streams_max: None,
             grpc_connection_age_max_s: Limit(Some(Seconds::new(300))),
             idempotency_keys_bytes_max: 256 * 1024 * 1024,
             legacy: Vec::new(),

@@ -128,7 +128,7 @@ impl Config {
 }
 
 impl EdgeSettings {
-    /// A reload changes the limits that apply until a connection is open.
+    /// A reload changes the limits that apply until a connection is open, and that of stages.
     fn with_reloaded(&self, new: &EdgeSettings) -> EdgeSettings {
         EdgeSettings {
             handshake_timeout_ms: new.handshake_timeout_ms,
@@ -142,6 +142,7 @@ impl EdgeSettings {
             memory_percent_max: new.memory_percent_max,
             retry_after_max_s: new.retry_after_max_s,
             connections_per_address_max: new.connections_per_address_max,
+            step_limit_factor_max: new.step_limit_factor_max,
             ..self.clone()
         }
     }

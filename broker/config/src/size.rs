@@ -15,6 +15,10 @@ const CLIENT_BYTES: u64 = 32 * 1024;
 /// Half of the connections that a node can have to all backends.
 const CALLS_MAX: u64 = descriptors::BACKENDS_MAX / 2;
 
+/// A node allows a stream of a backend for each such part of its memory.
+const MEMORY_BYTES_PER_STREAM: u64 = 256 * 1024;
+const STREAMS_MIN: u64 = 4096;
+
 /// Assumed where the memory of the machine cannot be read.
 const UNKNOWN_MEMORY_BYTES: u64 = 2 << 30;
 
@@ -66,9 +70,18 @@ impl NodeSize {
 
 /// The default of `node.deployments_bytes_max`.
 pub(super) fn deployments_bytes(edge: &EdgeSettings, machine: &Machine) -> u64 {
+    memory_bytes(edge, machine) / 4
+}
+
+/// The default of `api.streams_max`.
+pub(super) fn streams(edge: &EdgeSettings, machine: &Machine) -> u64 {
+    (memory_bytes(edge, machine) / MEMORY_BYTES_PER_STREAM).max(STREAMS_MIN)
+}
+
+fn memory_bytes(edge: &EdgeSettings, machine: &Machine) -> u64 {
     let of_machine = Some(machine.memory_bytes).filter(|bytes| *bytes > 0);
     let limits = of_machine.into_iter().chain(edge.memory_bytes_max.0);
-    limits.min().unwrap_or(UNKNOWN_MEMORY_BYTES) / 4
+    limits.min().unwrap_or(UNKNOWN_MEMORY_BYTES)
 }
 
 #[cfg(test)]
@@ -76,6 +89,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_number_of_streams_grows_with_the_memory() {
+        for (memory_mib, expected) in [(256, 4096), (2048, 8192), (16_384, 65_536)] {
+            let machine = Machine { files: 1024, memory_bytes: memory_mib << 20 };
+            assert_eq!(streams(&EdgeSettings::default(), &machine), expected);
+        }
+    }
 
     #[test]
     fn defaults_grow_with_the_node_and_written_settings_stay() {

@@ -289,6 +289,7 @@ mod tests {
                 standby_timeout: TIMEOUT,
                 history_bytes_max: 0,
                 key_bytes_max: 0,
+                streams_max: 0,
             },
         );
         fabric.serve(started.service.clone(), gateway.peers.clone()).unwrap();

@@ -117,12 +117,14 @@ impl<T: Transport> Task<T> {
         }
     }
 
-    fn dispatch(&mut self, message: Message) {
+    fn dispatch(&mut self, now: Instant, message: Message) {
         self.on_active();
         self.guard.count_message();
         self.guard.handle.meter.on_received(message.payload.len());
         self.guard.handle.attachment.waker.set_busy(true);
         self.guard.gateway.clients.dispatch(&self.guard.handle, message);
+        let is_deferring = self.guard.handle.read(|session| session.calls.is_deferring());
+        self.guard.machine.set_deferring(now, is_deferring);
     }
 
     /// Notes the time before anybody can see the message, once in a turn.
@@ -156,7 +158,7 @@ impl<T: Transport> Task<T> {
     fn poll_event(&mut self, cx: &mut Context<'_>, now: &mut Instant) -> Poll<Event> {
         let ConnectionGuard { machine, gateway, .. } = &mut self.guard;
         if let Some(message) = machine.poll_message(*now, || gateway.lease().is_paused()) {
-            self.dispatch(message);
+            self.dispatch(*now, message);
             return Poll::Ready(Event::Message);
         }
         let mut has_written = false;
@@ -180,12 +182,17 @@ impl<T: Transport> Task<T> {
         let bytes_max = if is_flushed { BATCH_BYTES_MAX } else { 0 };
         let handle = &self.guard.handle;
         handle.attachment.waker.set_busy(false);
+        let mut has_deferral_ended = false;
         let work = handle.with(|session, out| {
+            has_deferral_ended =
+                self.guard.machine.set_deferring(*now, session.calls.is_deferring());
             session.set_listening(*now, !self.is_behind_input && self.guard.machine.has_room());
             session.take_work(*now, has_written, bytes_max, out)
         });
         if let Some(work) = work {
             self.on_work(*now, work);
+        } else if has_deferral_ended {
+            // The next event is a message that has waited, if there is one.
         } else if handle.attachment.has_recovery_request() {
             // The client has noticed before this node that the socket is lost.
             self.guard.machine.on_ended(*now, CloseCause::Lost);
@@ -269,7 +276,7 @@ impl<T: Transport> Task<T> {
         match read {
             Ok(Incoming::Message(message)) => {
                 if let Some(message) = self.guard.machine.on_message(now, message) {
-                    self.dispatch(message);
+                    self.dispatch(now, message);
                 }
                 return Event::Message;
             }

@@ -3,15 +3,19 @@
 use bytes::Bytes;
 use posthorn_api_gateway::event::fields::Fields;
 use posthorn_api_gateway::event::proxy::Event;
-use posthorn_api_gateway::mapping::custom::{CustomError, CustomMapping, Outgoing, mock_status};
+use posthorn_api_gateway::mapping::custom::{
+    BackendResponse, CustomError, CustomMapping, Outgoing,
+};
 use posthorn_api_gateway::mapping::facts::Facts;
-use posthorn_base::workload::Workload;
+use posthorn_api_gateway::mapping::mock;
+use posthorn_api_gateway::mapping::parameters::Mapped;
 use posthorn_config::api::CustomBackend;
 use posthorn_types::connection::message::Message;
 
 use crate::call_context::Caller;
 use crate::http_client::{HttpAnswer, require_plain_body};
 use crate::lambda::{Invoked, excerpt};
+use crate::mapper::{Mapper, describe};
 use crate::{Answer, CallError, Clients, not_mapped};
 
 /// Status of a failed Lambda function. A client gets it if the function handles `$connect`.
@@ -43,26 +47,27 @@ pub(super) async fn call(
     clients: &Clients,
     backend: &CustomBackend,
     mapping: &CustomMapping,
-    workload: &Workload,
+    mapper: &Mapper,
     event: &Event<'_>,
     caller: Caller<'_>,
 ) -> Result<Answer, CallError> {
     let facts = Facts::of(event);
-    let outgoing = workload.run(|| mapping.request.outgoing(&facts, event.message())).await;
-    let outgoing = outgoing.map_err(|error| not_sent(&error))?;
-    let answered = send(clients, backend, event, outgoing, caller).await?;
+    let outgoing = mapper.run(|rules| mapping.request.outgoing(&facts, event.message(), rules));
+    let mut outgoing = outgoing.await.map_err(|error| not_sent(&error))?;
+    let answered = send(clients, backend, event, &mut outgoing, caller).await?;
     let Answered { status, headers, body, body_encoding, failure } = answered;
     if let (Event::Disconnect(_), None) = (event, &failure) {
         // The client has disconnected, so there is no reply.
         return Ok(Answer::new(status, Vec::new(), None));
     }
     let fields = Fields::of_headers(headers.iter().map(|(name, value)| (&**name, &**value)));
+    let response = BackendResponse { status, headers: &fields, body: &body };
     let reply = match event {
         Event::Disconnect(_) => None,
-        Event::Connect(_) | Event::Message(_) => workload
-            .run(|| mapping.reply(&facts, status, &fields, &body))
+        Event::Connect(_) | Event::Message(_) => mapper
+            .run(|rules| mapping.reply(&facts, &outgoing.overrides, response, rules))
             .await
-            .map_err(|error| CallError::BadAnswer(error.to_string()))?,
+            .map_err(|error| CallError::BadAnswer(describe(&error)))?,
     };
     match (reply, failure) {
         (None, Some(failure)) => Err(failure),
@@ -85,10 +90,14 @@ async fn send(
     clients: &Clients,
     backend: &CustomBackend,
     event: &Event<'_>,
-    outgoing: Outgoing,
+    outgoing: &mut Outgoing,
     caller: Caller<'_>,
 ) -> Result<Answered, CallError> {
-    let Outgoing { body, is_templated, mapped } = outgoing;
+    let mapped = match backend {
+        CustomBackend::Mock => Mapped::default(),
+        _ => outgoing.take_parameters().map_err(not_mapped)?,
+    };
+    let body = outgoing.body.clone();
     match backend {
         CustomBackend::Http(address) => {
             let answer = clients
@@ -114,7 +123,7 @@ async fn send(
         CustomBackend::Service { method, address } => {
             // Without a template, the client's message would set the parameters of a form-encoded
             // request.
-            let is_passed = is_templated || !address.service.takes_forms();
+            let is_passed = outgoing.is_templated || !address.service.takes_forms();
             let payload = if is_passed { body.payload } else { Bytes::new() };
             let answer =
                 clients.aws.call_service(method, address, payload, &mapped, caller).await?;
@@ -126,7 +135,7 @@ async fn send(
             Ok(Answered::from_http(answer, failure))
         }
         CustomBackend::Mock => {
-            let status = mock_status(&body).ok_or_else(|| {
+            let status = mock::status(&body).ok_or_else(|| {
                 not_mapped("the request template of the mock integration returned no statusCode")
             })?;
             let body = Message::text("");
@@ -141,6 +150,6 @@ fn not_sent(error: &CustomError) -> CallError {
         CustomError::NoResponse
         | CustomError::Render(_)
         | CustomError::Map(_)
-        | CustomError::Content(_) => not_mapped(error),
+        | CustomError::Content(_) => CallError::NotMapped(describe(error)),
     }
 }

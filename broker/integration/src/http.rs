@@ -22,7 +22,8 @@ use serde_json::json;
 use crate::call_context::Caller;
 use crate::call_trace::end_http;
 use crate::http_client::{HttpAnswer, HttpClient, USER_AGENT, require_plain_body, with_defaults};
-use crate::{Answer, CallError, GROUP_HEADER, USER_HEADER, map, not_mapped, webhook_id};
+use crate::mapper::Mapper;
+use crate::{Answer, CallError, GROUP_HEADER, USER_HEADER, not_mapped, webhook_id};
 
 /// Headers of the handshake that are not forwarded. They are hop-by-hop headers, or describe a body that a
 /// handshake does not have.
@@ -58,10 +59,11 @@ impl HttpTarget<'_> {
         &self,
         format: &HttpFormat,
         parameters: &RequestParameters,
+        mapper: &Mapper,
         event: &Event<'_>,
         caller: Caller<'_>,
     ) -> Result<Answer, CallError> {
-        let mapped = map(parameters, event)?;
+        let mapped = mapper.parameters(parameters, event).await?;
         let answer = match format {
             HttpFormat::Event(secrets, ids) => {
                 self.send_event(event, secrets, *ids, &mapped, caller).await?

@@ -7,14 +7,14 @@ use hyper::{Method, Uri};
 use posthorn_api_gateway::event::answer::{Answer as ProxyAnswer, AnswerError};
 use posthorn_api_gateway::event::proxy::Event;
 use posthorn_api_gateway::mapping::aws_service::endpoint_of;
-use posthorn_api_gateway::mapping::parameters::RequestParameters;
+use posthorn_api_gateway::mapping::parameters::Mapped;
 use posthorn_auth::sigv4::Scope;
 use posthorn_config::api::FunctionName;
 
 use crate::aws::{AwsClient, AwsRequest};
 use crate::call_context::Caller;
 use crate::http_client::with_defaults;
-use crate::{Answer, CallError, map};
+use crate::{Answer, CallError};
 
 const SERVICE: &str = "lambda";
 /// Maximum length of a failed function's reply in the log.
@@ -89,12 +89,11 @@ impl AwsClient {
     pub(super) async fn call_proxy(
         &self,
         function: &FunctionName,
-        parameters: &RequestParameters,
+        mapped: &Mapped,
         is_status_optional: bool,
         event: &Event<'_>,
         caller: Caller<'_>,
     ) -> Result<Answer, CallError> {
-        let mapped = map(parameters, event)?;
         let payload = event.to_json().into();
         let invoked = self.invoke(function, payload, &mapped.headers, caller);
         let function = function.as_str();

@@ -25,6 +25,7 @@ mod http;
 mod http_client;
 pub mod key_sets;
 mod lambda;
+mod mapper;
 mod mock;
 mod names;
 mod socket_share;
@@ -38,8 +39,7 @@ use std::time::{Duration, Instant};
 pub use posthorn_api_gateway::call::CallError;
 use posthorn_api_gateway::call::{CallEnd, Reach};
 use posthorn_api_gateway::event::proxy::Event;
-use posthorn_api_gateway::mapping::facts::Facts;
-use posthorn_api_gateway::mapping::parameters::{Mapped, RequestParameters};
+use posthorn_api_gateway::mapping::facts::MappingRules;
 use posthorn_api_gateway::media_type::{DATA_TYPE_HEADER, MediaType};
 use posthorn_base::workload::Workload;
 use posthorn_config::api::{CustomBackend, HttpAddress, IntegrationKind, IntegrationSettings};
@@ -59,6 +59,7 @@ use crate::grpc::Grpc;
 use crate::http::HttpTarget;
 use crate::http_client::HttpClient;
 use crate::key_sets::KeySets;
+use crate::mapper::Mapper;
 use crate::socket_share::SocketShare;
 
 /// The clients that all integrations of a node share.
@@ -82,8 +83,7 @@ pub struct Integration {
     concurrency_max: usize,
     limiter: ConcurrencyLimiter,
     share: SocketShare,
-    /// Its templates, and the models of its routes.
-    pub workload: Workload,
+    mapper: Mapper,
     metrics: Arc<Metrics>,
 }
 
@@ -233,10 +233,22 @@ impl Integration {
             timeout: settings.timeout,
             concurrency_max: settings.limits.concurrency_max,
             share: clients.egress.share(),
-            workload: Workload::default(),
+            mapper: Mapper::default(),
             limiter: ConcurrencyLimiter::new(settings.limits, metrics.integrations.waiting.clone()),
             metrics,
         }
+    }
+
+    /// Sets how the templates and mappings of its stage run.
+    #[must_use]
+    pub fn with_rules(mut self, rules: MappingRules) -> Integration {
+        self.mapper.rules = rules;
+        self
+    }
+
+    /// The queue for its expensive templates, and for expensive validations of its routes.
+    pub fn workload(&self) -> &Workload {
+        &self.mapper.workload
     }
 
     /// Whether the integration replies without calling a backend.
@@ -318,15 +330,17 @@ impl Integration {
         match &self.kind {
             IntegrationKind::AwsProxy { function, parameters, is_status_optional } => {
                 let aws = &clients.aws;
-                Box::pin(aws.call_proxy(function, parameters, *is_status_optional, event, caller))
-                    .await
+                Box::pin(async {
+                    let mapped = self.mapper.parameters(parameters, event).await?;
+                    aws.call_proxy(function, &mapped, *is_status_optional, event, caller).await
+                })
+                .await
             }
             IntegrationKind::CloudEvent { address, keys } => {
                 Box::pin(cloud_event::call(clients.http_target(address), keys, event, caller)).await
             }
             IntegrationKind::Custom { backend, mapping } => {
-                Box::pin(custom::call(clients, backend, mapping, &self.workload, event, caller))
-                    .await
+                Box::pin(custom::call(clients, backend, mapping, &self.mapper, event, caller)).await
             }
             IntegrationKind::Grpc { uri } => {
                 let grpc = self.grpc.get_or_init(|| Grpc::new(uri, &clients.egress));
@@ -346,21 +360,13 @@ impl Integration {
             }
             IntegrationKind::Http { address, parameters, format } => {
                 let target = clients.http_target(address);
-                Box::pin(target.call(format, parameters, event, caller)).await
+                Box::pin(target.call(format, parameters, &self.mapper, event, caller)).await
             }
             IntegrationKind::Mock { response } => {
                 Ok(mock::answer(response, event.info(), event.message()))
             }
         }
     }
-}
-
-/// Evaluates the parameters of a request for an event.
-fn map(parameters: &RequestParameters, event: &Event<'_>) -> Result<Mapped, CallError> {
-    if parameters.is_empty() {
-        return Ok(Mapped::default());
-    }
-    parameters.map(&Facts::of(event).source()).map_err(not_mapped)
 }
 
 fn not_mapped(error: impl std::fmt::Display) -> CallError {

@@ -3,10 +3,11 @@
 use futures_util::{StreamExt as _, stream};
 use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::{post, within};
+use posthorn_chaos::{eventually, post, within};
 use posthorn_proto::v1::{
     FailureReason, PostToConnectionRequest, PostToConnectionsRequest, WaitFor,
 };
+use tokio::sync::oneshot;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn posts_that_wait_for_stalled_clients_delay_no_later_post() {
@@ -36,6 +37,32 @@ async fn posts_that_wait_for_stalled_clients_delay_no_later_post() {
     let first = within("an answer", answers.unwrap().into_inner().next()).await.unwrap().unwrap();
     assert_eq!((first.sequence, &*first.reason), (last, ""));
     assert_eq!(healthy.text().await, "last");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_streams_have_their_own_limit_which_the_error_names() {
+    let api = "api: { listen: \"{ip}:0\", allow_anonymous: true, streams_max: 3 }";
+    let cluster = Cluster::of(1).settings(api).start().await;
+    let grpc = cluster.grpc(0).await;
+    // A stream sends nothing, and ends when its sender is dropped.
+    let open = || async {
+        let (sender, dropped) = oneshot::channel::<()>();
+        let requests = stream::pending().take_until(dropped);
+        grpc.clone().post_to_connections(requests).await.map(|answers| (sender, answers))
+    };
+    // Each connection can open one stream beyond the limit.
+    let mut streams = Vec::new();
+    for _ in 0..4 {
+        streams.push(open().await.unwrap());
+    }
+    let error = open().await.unwrap_err();
+    assert!(error.message().contains("api.streams_max"), "{error}");
+    let mut client = cluster.client(0).await;
+    cluster.post(0, &client.id().await, "hello").await.unwrap();
+    assert_eq!(client.text().await, "hello");
+
+    drop(streams.remove(0));
+    eventually("a place for a stream", || async { open().await.ok() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

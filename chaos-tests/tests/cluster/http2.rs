@@ -348,7 +348,8 @@ async fn calls_beyond_the_memory_are_rejected_and_other_connections_are_served()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bodies_that_have_not_arrived_and_idle_streams_leave_room_for_other_calls() {
-    let cluster = Cluster::of(1).start().await;
+    let settings = "api: { listen: \"{ip}:0\", allow_anonymous: true, streams_max: 3600 }";
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let mut client = cluster.client(0).await;
     let path = format!("/dev/@connections/{}", client.id().await);
     let api = cluster.node(0).at("api");

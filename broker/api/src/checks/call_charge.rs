@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 
 use axum::http::Extensions;
 use parking_lot::Mutex;
+use posthorn_base::count_limit::CountPermit;
 use posthorn_engine::gateway::Gateway;
 use posthorn_types::limits::call_memory::{Account, Charge};
 use posthorn_types::message::outcome::DeliverError;
 
+use crate::checks::grpc_status::ApiError;
 use crate::checks::slot::Slot;
 
 /// The headers, tasks and buffers of a call.
@@ -19,14 +21,22 @@ const STREAM_BYTES: usize = 48 * 1024;
 /// with the waiting stream. So it must not wait forever.
 const STREAM_WAIT_MAX: Duration = Duration::from_secs(30);
 const STREAM_WAIT_INTERVAL: Duration = Duration::from_millis(20);
+const TOO_MANY_STREAMS: &str =
+    "this node has too many open streams: end some, or raise api.streams_max";
 
 /// The memory of one call, which is returned when this is dropped.
 pub(crate) struct CallCharge {
     gateway: Arc<Gateway>,
     pub(crate) account: Arc<Account>,
-    _call: Charge,
+    _base: Base,
     /// For the latest message of a gRPC call.
     message: Mutex<Option<Charge>>,
+}
+
+/// The resource that a call holds for as long as it lasts.
+enum Base {
+    Memory { _charge: Charge },
+    Stream { _permit: CountPermit },
 }
 
 impl CallCharge {
@@ -36,28 +46,31 @@ impl CallCharge {
         request: &Extensions,
         bytes: usize,
     ) -> Result<CallCharge, DeliverError> {
-        CallCharge::open(gateway, request, |account| account.charge(CALL_BYTES + bytes))
+        let account = account_of(gateway, request);
+        let charge = account.charge(CALL_BYTES + bytes).ok_or_else(|| reject(gateway))?;
+        Ok(CallCharge::holding(gateway, account, Base::Memory { _charge: charge }))
     }
 
-    /// Streams may stay open forever, so they leave the last of the memory to requests.
+    /// Streams may stay open forever, so they have their own limit, and leave the memory to
+    /// requests. At that limit, a connection can still open one stream.
     pub(crate) fn of_stream(
         gateway: &Arc<Gateway>,
         request: &Extensions,
-    ) -> Result<CallCharge, DeliverError> {
-        CallCharge::open(gateway, request, |account| match gateway.calls.memory.is_short() {
-            true => account.charge_optional(STREAM_BYTES),
-            false => account.charge(STREAM_BYTES),
-        })
+    ) -> Result<CallCharge, ApiError> {
+        let account = account_of(gateway, request);
+        let base = if let Some(permit) = gateway.calls.open_stream() {
+            Base::Stream { _permit: permit }
+        } else if let Some(charge) = account.charge_allowance(STREAM_BYTES) {
+            Base::Memory { _charge: charge }
+        } else {
+            let busy = ApiError::from(gateway.calls.on_busy(TOO_MANY_STREAMS));
+            return Err(ApiError { message: TOO_MANY_STREAMS.to_owned(), ..busy });
+        };
+        Ok(CallCharge::holding(gateway, account, base))
     }
 
-    fn open(
-        gateway: &Arc<Gateway>,
-        request: &Extensions,
-        charge: impl FnOnce(&Arc<Account>) -> Option<Charge>,
-    ) -> Result<CallCharge, DeliverError> {
-        let account = account_of(gateway, request);
-        let call = charge(&account).ok_or_else(|| reject(gateway))?;
-        Ok(CallCharge { gateway: gateway.clone(), account, _call: call, message: Mutex::default() })
+    fn holding(gateway: &Arc<Gateway>, account: Arc<Account>, base: Base) -> CallCharge {
+        CallCharge { gateway: gateway.clone(), account, _base: base, message: Mutex::default() }
     }
 
     /// Charges for a message before it is read. Only a stream waits for the memory.

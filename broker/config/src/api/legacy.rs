@@ -1,11 +1,12 @@
-//! The behaviours of releases 0.4 and 0.5 that a stage or a node can keep, so that their programs work unchanged.
+//! The behaviours of earlier releases that a stage or a node can keep, so that their programs work unchanged.
 
+use posthorn_api_gateway::template::Dialect;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{HttpFormat, IntegrationKind, IntegrationSettings};
 
-/// A behaviour of release 0.4 or 0.5 that later releases have changed.
+/// A behaviour of an earlier release that later ones have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum LegacyBehaviour {
@@ -41,6 +42,9 @@ pub enum LegacyBehaviour {
     GroupsDespiteDenials,
     /// Each attempt of a signed event has its own `webhook-id`.
     WebhookIdsPerAttempt,
+    /// A missing value in a template is null instead of an empty string, and so is the result of a method that does not
+    /// exist. Both are true in `#if`.
+    NullReferences,
 }
 
 /// A behaviour of release 0.5 that belongs to no stage.
@@ -69,6 +73,15 @@ pub struct Legacy {
 impl Legacy {
     pub fn has(self, behaviour: LegacyBehaviour) -> bool {
         self.bits & behaviour.bit() != 0
+    }
+
+    /// The dialect of the stage's templates.
+    pub fn dialect(self) -> Dialect {
+        if self.has(LegacyBehaviour::NullReferences) {
+            Dialect::Legacy
+        } else {
+            Dialect::ApiGateway
+        }
     }
 
     pub(super) fn apply_to(self, mut settings: IntegrationSettings) -> IntegrationSettings {

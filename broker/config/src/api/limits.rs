@@ -1,4 +1,4 @@
-//! Rate limits and API keys of a stage's routes.
+//! The limits of a stage, and the rate limits and API keys of its routes.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,10 @@ use posthorn_auth::throttle::Throttle;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Authorization, RawApi, RawStage};
+use crate::api::{Api, Authorization, RawApi, RawStage};
 use crate::error::Fault;
 use crate::findings::Scope;
+use crate::node::EdgeSettings;
 use crate::throttling::{KEYS, throttle};
 use crate::values::Ignored;
 
@@ -41,7 +42,33 @@ pub(super) struct RawRouteSettings {
 const HEADER: &str = "$request.header.x-api-key";
 const AUTHORIZER: &str = "$context.authorizer.usageIdentifierKey";
 
+impl Api {
+    /// Names the stages that ask for more steps than the node allows.
+    pub(crate) fn warnings_of_step_limits(&self, edge: &EdgeSettings) -> Vec<Fault> {
+        let max = edge.step_limit_factor_max;
+        let mut warnings = Vec::new();
+        for (name, stage) in &self.stages {
+            if stage.step_limit_factor > max {
+                let key = format!("apis.{}.stages.{name}.step_limit_factor", self.id);
+                let rule = format!(
+                    "is limited to {max}: lower it, or ask the operator to raise \
+                     edge.step_limit_factor_max"
+                );
+                warnings.push(Fault::new(key, rule));
+            }
+        }
+        warnings
+    }
+}
+
 impl RawStage {
+    pub(super) fn connection_copies(&self, place: &str) -> Result<u8, Fault> {
+        match self.connection_copies.unwrap_or(1) {
+            copies @ 1..=2 => Ok(copies),
+            _ => Err(Fault::new(format!("{place}.connection_copies"), "must be 1 or 2")),
+        }
+    }
+
     /// Throttles of the routes that have one. The stage's default applies to each route separately.
     pub(super) fn throttles(
         &self,

@@ -19,6 +19,7 @@ pub(crate) mod topics;
 mod unreachable;
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 use std::sync::{Arc, OnceLock};
 
 use posthorn_api_gateway::address::DEFAULT_STAGE;
@@ -108,6 +109,8 @@ pub struct StageSettings {
     /// Whether events have `requestContext.posthorn`, and no port in `domainName`.
     pub has_legacy_events: bool,
     pub legacy: Legacy,
+    /// Multiplies the limits of steps for one message. The node may allow less.
+    pub step_limit_factor: NonZeroU16,
     /// Where to find the client's API key. None if no key is required.
     pub api_key: Option<ApiKeySource>,
     /// Throttles of the routes that have one. `$connect` may have one without being a route.
@@ -338,9 +341,12 @@ struct RawStage {
     /// Send events as release 0.1 did: with `requestContext.posthorn`, and without a port in `domainName`.
     #[serde(default)]
     legacy_events: bool,
-    /// [Behaviours of releases 0.4 and 0.5](upgrading.md#programs-of-earlier-releases) to keep, so that their programs work unchanged.
+    /// [Behaviours of earlier releases](upgrading.md#programs-of-earlier-releases) to keep, so that their programs work unchanged.
     #[serde(default)]
     legacy: Vec<LegacyBehaviour>,
+    /// Multiplies the [steps](api-gateway.md#limits-for-one-message) that templates, models and selections may take for
+    /// one message. Nodes use at most their `edge.step_limit_factor_max`. Default: 1.
+    step_limit_factor: Option<NonZeroU16>,
     /// How to treat clients' binary messages.
     #[serde(default)]
     binary_messages: BinaryMessages,
@@ -460,17 +466,9 @@ impl RawStage {
             topics: findings.accept(self.topic_rules(&place)).unwrap_or_default(),
             has_legacy_events: self.legacy_events,
             legacy,
+            step_limit_factor: self.step_limit_factor.unwrap_or(NonZeroU16::MIN),
             binary_messages: self.binary_messages,
             access_log: access_log.and_then(|settings| findings.accept(settings)),
-        }
-    }
-}
-
-impl RawStage {
-    fn connection_copies(&self, place: &str) -> Result<u8, Fault> {
-        match self.connection_copies.unwrap_or(1) {
-            copies @ 1..=2 => Ok(copies),
-            _ => Err(Fault::new(format!("{place}.connection_copies"), "must be 1 or 2")),
         }
     }
 

@@ -70,7 +70,10 @@ pub fn compile(
     let api = grant.and_then(|grant| {
         let fence = Fence::Deployed { grant, aws: &config.aws };
         let api = validate_sharing(&document, fence, config.size.calls(), &shared, &findings)?;
-        for warning in api.warnings_of_hub_keys(&config.principals) {
+        let of_step_limits = api.warnings_of_step_limits(&config.edge);
+        for warning in
+            api.warnings_of_hub_keys(&config.principals).into_iter().chain(of_step_limits)
+        {
             findings.at(Path::new(""), "").warn(warning);
         }
         of_api.accept(with_grant(api, grant))

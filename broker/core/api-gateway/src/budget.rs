@@ -4,15 +4,36 @@
 //! nanosecond in an optimized build. They depend only on the definition and the message, so all
 //! nodes give a message the same result. `tests/cost` compares them with the real cost.
 
+use std::num::NonZeroU16;
+
 /// For the templates and mappings of one message, including those of the backend's reply.
-const STEPS_MAX: u64 = 32_000_000;
+const MAPPING_STEPS: u64 = 384_000_000;
 /// For selecting a route or a model.
-const SELECTION_STEPS_MAX: u64 = 8_000_000;
+const SELECTION_STEPS: u64 = 64_000_000;
+/// For work on a thread that also serves other clients.
+const QUICK_STEPS: u64 = 1_000_000;
 const BYTES_MAX: usize = 12 << 20;
-/// A backend's reply can be much larger than a message. It gets the limits once for each part of
+/// A backend's reply can be much larger than a message. It gets the memory once for each part of
 /// this size, up to a maximum.
 const BODY_PART_BYTES: usize = 256 * 1024;
 const BODY_PARTS_MAX: usize = 16;
+/// The steps begin to grow with the body beyond this many parts.
+const BODY_PARTS_INCLUDED: u64 = 8;
+
+/// The end of each error about a budget.
+pub const LIMIT_ADVICE: &str = "For more time, raise the stage's step_limit_factor";
+
+/// Selects the limit of steps for one attempt at some work.
+///
+/// A caller first tries the work with `Quick`. If that is not enough, it repeats the work with
+/// `Full` on another thread. Work that fits both has the same result with both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Allowance {
+    /// About a millisecond.
+    Quick,
+    /// The default limit times a stage's `step_limit_factor`.
+    Full(NonZeroU16),
+}
 
 /// The steps and the memory that are left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,6 +46,35 @@ pub struct Budget {
 #[error("needs too much time or memory")]
 pub struct OverBudget;
 
+impl Allowance {
+    /// The limits of a stage without a `step_limit_factor`.
+    pub const DEFAULT: Allowance = Allowance::Full(NonZeroU16::MIN);
+
+    /// The steps for work whose default limit is `default_steps`.
+    pub(crate) fn steps(self, default_steps: u64) -> u64 {
+        match self {
+            Allowance::Quick => QUICK_STEPS,
+            Allowance::Full(factor) => default_steps * u64::from(factor.get()),
+        }
+    }
+
+    /// The budget for the templates and mappings of a message, or of a reply of this size.
+    pub fn for_mapping(self, body_bytes: usize) -> Budget {
+        self.budget(MAPPING_STEPS, body_bytes)
+    }
+
+    /// The budget for selecting the route or the model of a message.
+    pub fn for_selection(self, body_bytes: usize) -> Budget {
+        self.budget(SELECTION_STEPS, body_bytes)
+    }
+
+    fn budget(self, default_steps: u64, body_bytes: usize) -> Budget {
+        let parts = body_bytes.div_ceil(BODY_PART_BYTES).clamp(1, BODY_PARTS_MAX);
+        let scaled_steps = default_steps.max(default_steps / BODY_PARTS_INCLUDED * parts as u64);
+        Budget::new(self.steps(scaled_steps), BYTES_MAX * parts)
+    }
+}
+
 impl Budget {
     pub const UNLIMITED: Budget = Budget { steps: u64::MAX, bytes: usize::MAX };
 
@@ -32,17 +82,9 @@ impl Budget {
         Budget { steps, bytes }
     }
 
+    /// [`Allowance::for_mapping`] with the default limits.
     pub fn for_mapping(body_bytes: usize) -> Budget {
-        Budget::new(STEPS_MAX, BYTES_MAX).scaled(body_bytes)
-    }
-
-    pub fn for_selection(body_bytes: usize) -> Budget {
-        Budget::new(SELECTION_STEPS_MAX, BYTES_MAX).scaled(body_bytes)
-    }
-
-    fn scaled(self, body_bytes: usize) -> Budget {
-        let factor = body_bytes.div_ceil(BODY_PART_BYTES).clamp(1, BODY_PARTS_MAX);
-        Budget::new(self.steps * factor as u64, self.bytes * factor)
+        Allowance::DEFAULT.for_mapping(body_bytes)
     }
 
     pub fn steps(self) -> u64 {

@@ -45,6 +45,11 @@ pub struct Place {
     begun: Option<oneshot::Receiver<()>>,
 }
 
+/// Holds back the client's next messages while another task routes or validates the last one.
+pub(super) struct Deferral {
+    handle: Arc<ConnectionHandle>,
+}
+
 impl InFlight {
     /// The client sent a message.
     pub fn new(handle: &Arc<ConnectionHandle>, message: Message) -> InFlight {
@@ -86,6 +91,12 @@ impl InFlight {
         Place { handle: self.handle.clone(), begun }
     }
 
+    /// Must be called before the dispatch of this message returns, or during an earlier deferral.
+    pub(super) fn defer(&self) -> Deferral {
+        self.handle.with(|session, _| session.calls.begin_deferral());
+        Deferral { handle: self.handle.clone() }
+    }
+
     pub(super) fn on_replied(&self, reply: (u16, Option<Body>), metrics: &RouteMetrics) -> Outcome {
         match &self.ticket {
             Some(ticket) => ticket.on_replied(reply, metrics),
@@ -98,6 +109,12 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         self.ticket = None;
         self.handle.with(|session, out| session.calls.end(self.volume, out));
+    }
+}
+
+impl Drop for Deferral {
+    fn drop(&mut self) {
+        self.handle.with(|session, out| session.calls.end_deferral(out));
     }
 }
 

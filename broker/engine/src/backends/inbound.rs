@@ -2,11 +2,16 @@
 //!
 //! Calls wait while this node is paused, because another node may be responsible for the connection by now. They are dropped
 //! once it is: see [`OwnerCheck`].
+//!
+//! The connection's task selects a message's route and validates it, unless that takes too many
+//! steps. Then it is *deferred*: another task repeats the work and continues, and the client's next
+//! message waits for that. So a deferral changes no result, no `sequence` number and no order.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::access_log::EventType;
+use posthorn_api_gateway::budget::{Allowance, LIMIT_ADVICE, OverBudget};
 use posthorn_api_gateway::call::Shown;
 use posthorn_api_gateway::event::context::{Origin, Request};
 use posthorn_api_gateway::event::ids::MessageId;
@@ -16,10 +21,10 @@ use posthorn_api_gateway::route::error_frame::{ErrorFrame, client_request_id};
 use posthorn_api_gateway::route::table::{RouteKey, Selected};
 use posthorn_base::batch;
 use posthorn_base::ids::{random, request};
-use posthorn_base::workload::Deferral;
 use posthorn_config::api::BinaryMessages;
 use posthorn_delivery::owner_check::OwnerCheck;
 use posthorn_integration::{Answer, CallError, Gate, cloud_event};
+use posthorn_routing::auth::throttles::Limiter;
 use posthorn_routing::stages::request_record::RequestRecord;
 use posthorn_routing::stages::{Route, Stage, Stages};
 use posthorn_runtime::telemetry::{ClientOutcome, RouteMetrics, SpanKind, TraceSpan};
@@ -44,11 +49,22 @@ use crate::sessions::tail::{MessagePreview, TailEventKind};
 /// Why a message reaches no integration.
 #[derive(Clone, Copy)]
 enum Rejected<'a> {
-    NoRoute,
+    /// With the cause for operators, if there is more to say.
+    NoRoute(Option<&'a str>),
     /// This node cannot serve the deployment of the stage.
     Unserved,
     Throttled(&'a str),
     Invalid(&'a ValidationError),
+}
+
+/// The result of a route selection.
+enum Selection<'a> {
+    Route {
+        key: &'a str,
+        route: &'a Route,
+    },
+    /// With the cause for operators, if there is more to say.
+    Unrouted(Option<String>),
 }
 
 pub struct Inbound {
@@ -82,57 +98,116 @@ impl Inbound {
             handle.close(CloseCause::BinaryRefused);
             return;
         }
-        let selected = stage.map(|stage| match event.as_deref() {
-            Some((name, _)) => (stage, stage.routes.with_key(name)),
-            None => (stage, stage.routes.select(message)),
+        let Some(stage) = stage else {
+            let endpoint = &handle.info.endpoint;
+            let is_unserved = stages.is_unserved(&endpoint.api_id, &endpoint.stage);
+            let rejected = if is_unserved { Rejected::Unserved } else { Rejected::NoRoute(None) };
+            return refuse_unrouted(None, stages.account(), &in_flight, rejected);
+        };
+        let selection = match event.as_deref() {
+            Some((name, _)) => Ok(Selection::new(stage.routes.with_key(name), || None)),
+            None => Selection::of_message(stage, message, Allowance::Quick),
+        };
+        match selection {
+            Ok(selection) => self.on_selected(stage, selection, in_flight),
+            Err(OverBudget) => self.defer_selection(stage.clone(), in_flight),
+        }
+    }
+
+    /// Selects the route of a message for which that is expensive.
+    fn defer_selection(self: &Arc<Inbound>, stage: Arc<Stage>, in_flight: InFlight) {
+        let inbound = self.clone();
+        let deferral = in_flight.defer();
+        tokio::spawn(async move {
+            let select = || Selection::of_message(&stage, &in_flight.message, stage.allowance);
+            let selection = stage.selections.run(select).await.unwrap_or_else(|error| {
+                let why = format!("Forbidden: the selection expression {error}. {LIMIT_ADVICE}");
+                Selection::Unrouted(Some(why))
+            });
+            inbound.on_selected(&stage, selection, in_flight);
+            drop(deferral);
         });
-        let (stage, key, route) = match selected {
-            Some((stage, Selected::Route { key, value })) => (stage, key.as_str(), value),
-            Some((stage, Selected::Default(value))) => (stage, RouteKey::DEFAULT, value),
-            Some((_, Selected::None)) | None => {
-                return refuse_unrouted(stage, stages, &in_flight);
+    }
+
+    /// Applies the rate limits and the models of the selected route.
+    fn on_selected(
+        self: &Arc<Inbound>,
+        stage: &Arc<Stage>,
+        selection: Selection<'_>,
+        in_flight: InFlight,
+    ) {
+        let InFlight { handle, message, .. } = &in_flight;
+        let (key, route) = match selection {
+            Selection::Route { key, route } => (key, route),
+            Selection::Unrouted(why) => {
+                let rejected = Rejected::NoRoute(why.as_deref());
+                return refuse_unrouted(Some(stage), stage.account.as_ref(), &in_flight, rejected);
             }
         };
         show_received(handle, message, Some(key));
-        let metrics = &route.metrics;
-        metrics.messages_received.increment(1);
+        route.metrics.messages_received.increment(1);
         if let Err(cause) = Limits::of_route(stage, route).take(handle) {
-            return refuse(
-                Some(stage),
-                Some(key),
-                &in_flight,
-                metrics,
-                Rejected::Throttled(&cause),
-            );
+            let rejected = Rejected::Throttled(&cause);
+            return refuse(Some(stage), Some(key), &in_flight, &route.metrics, rejected);
         }
-        let workload = &route.integration.workload;
-        if let Some(deferral) = workload.defer() {
-            let call = MessageCall::new(self, stage, key, route, in_flight);
-            tokio::spawn(MessageCall { deferral: Some(deferral), ..call }.run());
-        } else if let Some(models) = &route.request_models
-            && let Err(validation_error) = workload.run_now(|| models.validate_message(message))
-        {
-            let rejected = Rejected::Invalid(&validation_error);
-            refuse(Some(stage), Some(key), &in_flight, metrics, rejected);
-        } else if let Some(answer) = route.integration.answer_now(&handle.info, Some(message)) {
-            let started = handle.attachment.tails.is_on().then(Instant::now);
-            let mut span = begin_span();
-            let replied = reply(&in_flight, route, answer, span.context(), self);
-            let reported = replied.is_err().then_some((500, "Internal server error"));
-            show_handled(handle, Some(key), reported, started);
-            if stage.access_log.is_some() || replied.is_err() || span.recording().is_some() {
-                let request = request(span.context());
-                let failed = replied.err().map(|error| {
-                    log_failure(&handle.info, Some(key), request, &error);
-                    ErrorFrame::InternalServerError(request.id)
-                });
-                let record = RequestRecord::new(stage, &handle.info, request, EventType::Message);
-                end(record.with_route(Some(key)).with_span(span), &in_flight, metrics, failed);
-            } else {
-                stage.metrics.clients.on_message(handle.info.connection, ClientOutcome::Served);
+        match validate(route, message, Allowance::Quick) {
+            Err(error) if error.is_over_budget() => {
+                self.defer_validation(stage.clone(), key.to_owned(), route.clone(), in_flight);
             }
+            validated => self.on_validated(stage, key, route, validated, in_flight),
+        }
+    }
+
+    /// Validates a message for which that is expensive.
+    fn defer_validation(
+        self: &Arc<Inbound>,
+        stage: Arc<Stage>,
+        key: String,
+        route: Route,
+        in_flight: InFlight,
+    ) {
+        let inbound = self.clone();
+        let deferral = in_flight.defer();
+        tokio::spawn(async move {
+            let work = || validate(&route, &in_flight.message, stage.allowance);
+            let validated = route.integration.workload().run(work).await;
+            inbound.on_validated(&stage, &key, &route, validated, in_flight);
+            drop(deferral);
+        });
+    }
+
+    /// Rejects an invalid message, and passes a valid one to its integration.
+    fn on_validated(
+        self: &Arc<Inbound>,
+        stage: &Arc<Stage>,
+        key: &str,
+        route: &Route,
+        validated: Result<(), ValidationError>,
+        in_flight: InFlight,
+    ) {
+        let InFlight { handle, message, .. } = &in_flight;
+        let metrics = &route.metrics;
+        if let Err(error) = validated {
+            return refuse(Some(stage), Some(key), &in_flight, metrics, Rejected::Invalid(&error));
+        }
+        let Some(answer) = route.integration.answer_now(&handle.info, Some(message)) else {
+            return self.call(stage, key, route, in_flight);
+        };
+        let started = handle.attachment.tails.is_on().then(Instant::now);
+        let mut span = begin_span();
+        let replied = reply(&in_flight, route, answer, span.context(), self);
+        let reported = replied.is_err().then_some((500, "Internal server error"));
+        show_handled(handle, Some(key), reported, started);
+        if stage.access_log.is_some() || replied.is_err() || span.recording().is_some() {
+            let request = request(span.context());
+            let failed = replied.err().map(|error| {
+                log_failure(&handle.info, Some(key), request, &error);
+                ErrorFrame::InternalServerError(request.id)
+            });
+            let record = RequestRecord::new(stage, &handle.info, request, EventType::Message);
+            end(record.with_route(Some(key)).with_span(span), &in_flight, metrics, failed);
         } else {
-            self.call(stage, key, route, in_flight);
+            stage.metrics.clients.on_message(handle.info.connection, ClientOutcome::Served);
         }
     }
 
@@ -145,6 +220,26 @@ impl Inbound {
         in_flight: InFlight,
     ) {
         batch::spawn(MessageCall::new(self, stage, key, route, in_flight).run());
+    }
+}
+
+impl<'a> Selection<'a> {
+    fn new(selected: Selected<'a, Route>, why: impl FnOnce() -> Option<String>) -> Selection<'a> {
+        match selected {
+            Selected::Route { key, value } => Selection::Route { key: key.as_str(), route: value },
+            Selected::Default(route) => Selection::Route { key: RouteKey::DEFAULT, route },
+            Selected::None => Selection::Unrouted(why().map(|why| format!("Forbidden: {why}"))),
+        }
+    }
+
+    /// Evaluates the stage's route selection expression.
+    fn of_message(
+        stage: &'a Stage,
+        message: &Message,
+        allowance: Allowance,
+    ) -> Result<Selection<'a>, OverBudget> {
+        let selected = stage.routes.select_with(message, allowance)?;
+        Ok(Selection::new(selected, || stage.routes.why_unrouted(message, allowance)))
     }
 }
 
@@ -161,8 +256,6 @@ struct MessageCall {
     request: Request,
     span: TraceSpan,
     in_flight: InFlight,
-    /// Set if the message is not validated yet, because that or its templates may be expensive.
-    deferral: Option<Deferral>,
 }
 
 impl MessageCall {
@@ -186,7 +279,6 @@ impl MessageCall {
             request: request(span.context()),
             span,
             in_flight,
-            deferral: None,
         }
     }
 
@@ -216,19 +308,6 @@ impl MessageCall {
                 reply_error(in_flight, &route.metrics, ErrorFrame::InternalServerError(request.id));
             }
             return;
-        }
-        if self.deferral.is_some()
-            && let Some(models) = &route.request_models
-            && let Err(error) =
-                route.integration.workload.run(|| models.validate_message(message)).await
-        {
-            return refuse(
-                Some(stage),
-                Some(key),
-                in_flight,
-                &route.metrics,
-                Rejected::Invalid(&error),
-            );
         }
         let client = handle.read(|session| ClientFacts::new(&session.profile, &handle.info));
         let event = Event::Message(MessageEvent {
@@ -297,15 +376,25 @@ pub(super) fn begin_span() -> TraceSpan {
     TraceSpan::begin(SpanKind::Server, "message", None)
 }
 
-/// Reports to the client that no route matches its message.
-fn refuse_unrouted(stage: Option<&Arc<Stage>>, stages: &Stages, in_flight: &InFlight) {
+fn validate(route: &Route, message: &Message, allowance: Allowance) -> Result<(), ValidationError> {
+    match &route.request_models {
+        Some(models) => models.validate_message(message, allowance),
+        None => Ok(()),
+    }
+}
+
+/// Reports to the client that its message has no route, unless a rate limit rejects it first.
+fn refuse_unrouted(
+    stage: Option<&Arc<Stage>>,
+    account: Option<&Limiter>,
+    in_flight: &InFlight,
+    unrouted: Rejected<'_>,
+) {
     let InFlight { handle, message, .. } = in_flight;
     show_received(handle, message, None);
     let metrics = &handle.attachment.metrics.unrouted;
     metrics.messages_received.increment(1);
-    let cause = Limits::of_unrouted(stage.map(Arc::as_ref), stages.account()).take(handle).err();
-    let is_unserved = stages.is_unserved(&handle.info.endpoint.api_id, &handle.info.endpoint.stage);
-    let unrouted = if is_unserved { Rejected::Unserved } else { Rejected::NoRoute };
+    let cause = Limits::of_unrouted(stage.map(Arc::as_ref), account).take(handle).err();
     let rejected = cause.as_deref().map_or(unrouted, Rejected::Throttled);
     refuse(stage, None, in_flight, metrics, rejected);
 }
@@ -322,7 +411,7 @@ fn refuse(
     let span = begin_span();
     let request = request(span.context());
     let frame = match rejected {
-        Rejected::NoRoute => ErrorFrame::Forbidden(request.id),
+        Rejected::NoRoute(_) => ErrorFrame::Forbidden(request.id),
         Rejected::Unserved => ErrorFrame::InternalServerError(request.id),
         Rejected::Throttled(_) => ErrorFrame::TooManyRequests(request.id),
         Rejected::Invalid(_) => {
@@ -337,14 +426,9 @@ fn refuse(
     if let Some(stage) = stage {
         let record = RequestRecord::new(stage, &handle.info, request, EventType::Message);
         let record = record.with_route(key).with_span(span);
-        let is_plain = matches!(rejected, Rejected::NoRoute) && in_flight.event.is_none();
-        let selected = is_plain.then(|| stage.routes.why_unrouted(&in_flight.message)).flatten();
-        let selected = selected.map(|why| format!("Forbidden: {why}"));
         let record = match rejected {
-            Rejected::NoRoute if selected.is_some() => {
-                record.with_cause(selected.as_deref().unwrap_or_default())
-            }
-            Rejected::NoRoute | Rejected::Unserved => {
+            Rejected::NoRoute(Some(why)) => record.with_cause(why),
+            Rejected::NoRoute(None) | Rejected::Unserved => {
                 record.with_event_name(in_flight.event.as_deref().map(|(name, _)| &**name))
             }
             Rejected::Throttled(cause) => record.with_cause(cause),

@@ -8,6 +8,7 @@ use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason};
 use posthorn_auth::scope::Scope;
 use posthorn_auth::throttle::{Sender, Throttled};
 use posthorn_base::clock::epoch_ms;
+use posthorn_base::count_limit::{CountLimit, CountPermit};
 use posthorn_cluster::listing::Page;
 use posthorn_cluster::placement::{self, Located};
 use posthorn_config::node::EdgeSettings;
@@ -58,6 +59,9 @@ pub struct Calls {
     /// With `edge.balance`, moves are routine, so backends should not notice them.
     awaits_moves: bool,
     pub memory: Arc<CallMemory>,
+    /// The open streams in which backends send requests.
+    streams: CountLimit,
+    streams_max: u64,
     windows: PostWindows,
     listings: Listings,
     /// For `tail` observers of this node's connections.
@@ -82,6 +86,7 @@ impl Calls {
         delivery: &Arc<Delivery>,
         cells: &Arc<Cells>,
         edge: &EdgeSettings,
+        streams_max: u64,
     ) -> Calls {
         Calls {
             consensus: services.consensus.clone(),
@@ -91,10 +96,17 @@ impl Calls {
             cells: cells.clone(),
             awaits_moves: edge.balance.is_some(),
             memory: Arc::default(),
+            streams: CountLimit::default(),
+            streams_max,
             windows: PostWindows::default(),
             listings: Listings::new(services.consensus.clone()),
             tail_permits: Arc::new(Semaphore::new(TAILS_MAX)),
         }
+    }
+
+    /// Counts a stream in which a backend sends requests. `None` if `api.streams_max` is reached.
+    pub fn open_stream(&self) -> Option<CountPermit> {
+        self.streams.enter(Some(self.streams_max))
     }
 
     /// Takes a token from the account's rate limit for a call of the management API.

@@ -95,6 +95,8 @@ pub struct Limits {
     pub standby_timeout: Duration,
     pub history_bytes_max: u64,
     pub key_bytes_max: u64,
+    /// The number of open streams in which backends send requests.
+    pub streams_max: u64,
 }
 
 impl Gateway {
@@ -130,7 +132,7 @@ impl Gateway {
         let gateway = Arc::new(Gateway {
             publishers,
             arrivals: Arrivals::new(&services, &delivery, &all_cells),
-            calls: Calls::new(&services, &delivery, &cells, edge),
+            calls: Calls::new(&services, &delivery, &cells, edge, limits.streams_max),
             topics: Topics::new(&services, &delivery, &cells, presence),
             cells,
             all_cells,

@@ -7,11 +7,14 @@ mod unserved;
 pub mod wrong_address;
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 use std::sync::{Arc, LazyLock, Weak};
 
 use parking_lot::Mutex;
 use posthorn_api_gateway::address::{Addresses, ApiAddresses, Target};
+use posthorn_api_gateway::budget::Allowance;
 use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureLog, FailureReason};
+use posthorn_api_gateway::mapping::facts::MappingRules;
 use posthorn_api_gateway::model::RequestModels;
 use posthorn_api_gateway::route::table::{RouteKey, RouteTable};
 use posthorn_auth::principal::Verb;
@@ -19,6 +22,7 @@ use posthorn_auth::throttle::Throttle;
 use posthorn_auth::usage_plan::{Usage, UsagePlans};
 use posthorn_base::clock;
 use posthorn_base::count_limit::CountLimit;
+use posthorn_base::workload::Workload;
 use posthorn_config::Config;
 use posthorn_config::api::{
     AccessLogSettings, Api, BinaryMessages, ClientKind, IntegrationSettings, Legacy, StageSettings,
@@ -86,12 +90,17 @@ type IntegrationKey = [Arc<str>; 3];
 /// An integration and the settings it was built from. The integration is dropped once no stage uses it.
 struct Made {
     settings: IntegrationSettings,
+    rules: MappingRules,
     integration: Weak<Integration>,
 }
 
 pub struct Stage {
     pub identity: Arc<StageIdentity>,
     pub routes: RouteTable<Route>,
+    /// The route selections that are expensive.
+    pub selections: Workload,
+    /// The limit of steps for one message.
+    pub allowance: Allowance,
     pub clients: ClientPolicy,
     pub accepts_plain_clients: bool,
     pub accepts_hub_clients: bool,
@@ -113,7 +122,7 @@ pub struct Stage {
     pub connection_copies: u8,
     /// Whether events have `requestContext.posthorn`, and no port in `domainName`.
     pub has_legacy_events: bool,
-    /// The behaviours of release 0.4 that the stage keeps.
+    /// The behaviours of earlier releases that the stage keeps.
     pub legacy: Legacy,
     pub binary_messages: BinaryMessages,
     pub metrics: Arc<StageMetrics>,
@@ -177,15 +186,19 @@ impl ReloadState {
         &self,
         reload_key: IntegrationKey,
         settings: &IntegrationSettings,
+        rules: MappingRules,
         make: impl FnOnce() -> Integration,
     ) -> Arc<Integration> {
         let mut integrations = self.integrations.lock();
-        let made = integrations.get(&reload_key).filter(|made| made.settings == *settings);
+        let made = integrations
+            .get(&reload_key)
+            .filter(|made| made.settings == *settings && made.rules == rules);
         if let Some(integration) = made.and_then(|made| made.integration.upgrade()) {
             return integration;
         }
         let integration = Arc::new(make());
-        let made = Made { settings: settings.clone(), integration: Arc::downgrade(&integration) };
+        let made =
+            Made { settings: settings.clone(), rules, integration: Arc::downgrade(&integration) };
         integrations.insert(reload_key, made);
         integration
     }
@@ -220,6 +233,7 @@ impl Stages {
             principals,
             previous,
             deployed: &deployed,
+            step_limit_factor_max: config.edge.step_limit_factor_max,
         };
         let of_files = config.apis.iter().map(|api| (api, config.definitions.api(&api.id)));
         let compiled = deployed.slots().filter_map(|slot| slot.compiled.as_deref());
@@ -352,6 +366,7 @@ struct StageBuilder<'a> {
     principals: &'a Arc<PrincipalSettings>,
     previous: Option<&'a Stages>,
     deployed: &'a Catalog,
+    step_limit_factor_max: NonZeroU16,
 }
 
 impl StageBuilder<'_> {
@@ -415,18 +430,28 @@ impl StageBuilder<'_> {
         }
     }
 
+    fn allowance(&self, settings: &StageSettings) -> Allowance {
+        Allowance::Full(settings.step_limit_factor.min(self.step_limit_factor_max))
+    }
+
     fn integrations(
         &self,
         api: &Api,
         name: &Arc<str>,
         settings: &StageSettings,
     ) -> BTreeMap<Arc<str>, Arc<Integration>> {
+        let rules = MappingRules {
+            dialect: settings.legacy.dialect(),
+            allowance: self.allowance(settings),
+        };
         let integrations = settings.integrations.iter().map(|(id, settings)| {
             let reload_key = [api.id.clone(), name.clone(), id.clone()];
             let settings = &settings.with_keys(|| self.hub_keys_of(&api.id, name));
-            let make =
-                || Integration::new(id.clone(), settings, self.clients, self.metrics.clone());
-            (id.clone(), self.reload_state.integration(reload_key, settings, make))
+            let make = || {
+                Integration::new(id.clone(), settings, self.clients, self.metrics.clone())
+                    .with_rules(rules)
+            };
+            (id.clone(), self.reload_state.integration(reload_key, settings, rules, make))
         });
         integrations.collect()
     }
@@ -480,6 +505,8 @@ impl StageBuilder<'_> {
         Arc::new(Stage {
             identity: identity.clone(),
             routes: RouteTable::new(api.route_selection_expression.clone(), routes),
+            selections: Workload::default(),
+            allowance: self.allowance(settings),
             clients: self.policy(api, identity, settings),
             accepts_plain_clients: settings.accepts(ClientKind::Plain),
             accepts_hub_clients: settings.accepts(ClientKind::Hub),

@@ -59,8 +59,9 @@ impl CallerMetrics {
             ),
             busy: registry.counter(
                 "posthorn_api_calls_busy_total",
-                "Calls that got `BUSY` or 503 because this node had no memory left for calls, or \
-                 because a post waited in vain behind earlier ones for the same node.",
+                "Calls that got `BUSY` or 503 because this node had no memory left for calls or \
+                 too many open streams, or because a post waited in vain behind earlier ones for \
+                 the same node.",
             ),
             bytes: registry.gauge(
                 "posthorn_api_call_bytes",

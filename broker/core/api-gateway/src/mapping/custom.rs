@@ -12,18 +12,16 @@
 use std::sync::Arc;
 
 use posthorn_types::connection::message::Message;
-use posthorn_types::json::{self, Key};
 
-use crate::budget::{Budget, OverBudget};
-use crate::event::answer::parse_status;
+use crate::budget::OverBudget;
 use crate::event::fields::Fields;
 use crate::mapping::content_handling::{ContentHandling, NotBase64};
-use crate::mapping::facts::{Facts, text_of};
+use crate::mapping::facts::{Facts, MappingRules, text_of};
 use crate::mapping::parameters::{MapError, Mapped, RequestParameters, ResponseParameters};
 use crate::mapping::responses::{Answer, ResponseTable};
 use crate::mapping::templates::{Passthrough, Selected, TemplateTable};
 use crate::route::expression::RequestBody;
-use crate::template::{Dialect, Overrides, RenderError, Rendered, Template};
+use crate::template::{Overrides, RenderError, RenderFault, Template};
 
 #[derive(Debug, PartialEq)]
 pub struct CustomMapping {
@@ -53,7 +51,17 @@ pub struct Outgoing {
     pub body: Message,
     /// Whether the body comes from a template, and not unchanged from the client.
     pub is_templated: bool,
-    pub mapped: Mapped,
+    /// The parameters that the template has set in `$context.requestOverride`.
+    pub overrides: Overrides,
+    mapped: Mapped,
+}
+
+/// A backend's response to a request.
+#[derive(Debug, Clone, Copy)]
+pub struct BackendResponse<'a> {
+    pub status: u16,
+    pub headers: &'a Fields<'a>,
+    pub body: &'a Message,
 }
 
 /// A reply to a client.
@@ -84,29 +92,41 @@ impl From<OverBudget> for CustomError {
     }
 }
 
+impl CustomError {
+    /// Whether a larger [`Allowance`](crate::budget::Allowance) may give another result.
+    pub fn is_over_budget(&self) -> bool {
+        matches!(
+            self,
+            CustomError::Render(RenderError { why: RenderFault::TooMuchWork, .. })
+                | CustomError::Map(MapError::TooMuchWork { .. } | MapError::Selection)
+        )
+    }
+}
+
 impl CustomMapping {
-    /// Returns None if the client gets no reply. `status`, `headers` and `body` are those of the
-    /// backend's response.
+    /// Returns None if the client gets no reply. `overrides` are those of the request.
     pub fn reply(
         &self,
         facts: &Facts<'_>,
-        status: u16,
-        headers: &Fields<'_>,
-        body: &Message,
+        overrides: &Overrides,
+        response: BackendResponse<'_>,
+        rules: MappingRules,
     ) -> Result<Option<Reply>, CustomError> {
         let Some(responses) = &self.responses else { return Ok(None) };
+        let BackendResponse { status, headers, body } = response;
         let text = text_of(body);
         let answer = Answer { status, headers, body: &text, request_body: &facts.body };
-        facts.within_budget(text.len(), |budget| {
+        facts.within_budget(rules.allowance, text.len(), |budget| {
             let response = responses.select(&answer, budget)?.ok_or(CustomError::NoResponse)?;
             let context = facts.context_with_status(status);
-            let source = facts.source_of_answer(&text, &context);
+            let mut source = facts.source_of_answer(&text, &context);
+            source.overrides = Some(overrides);
             let variables = source.stage_variables;
             let headers = response.parameters.map(&answer, &context, variables, budget)?;
             let body = match response.templates.find_within(&answer, budget)? {
-                Some(template) => Message::text(
-                    template.render_within(&source, Dialect::ApiGateway, budget)?.text,
-                ),
+                Some(template) => {
+                    Message::text(template.render_within(&source, rules.dialect, budget)?.text)
+                }
                 None => body.clone(),
             };
             Ok(Some(Reply { headers, body: convert(response.content_handling, body)? }))
@@ -120,44 +140,40 @@ impl RequestMapping {
         &self,
         facts: &Facts<'_>,
         message: Option<&Message>,
+        rules: MappingRules,
     ) -> Result<Outgoing, CustomError> {
-        facts.within_budget(0, |budget| self.outgoing_within(facts, message, budget))
-    }
-
-    fn outgoing_within(
-        &self,
-        facts: &Facts<'_>,
-        message: Option<&Message>,
-        budget: &mut Budget,
-    ) -> Result<Outgoing, CustomError> {
-        let source = facts.source();
-        let mut mapped = self.parameters.map_within(&source, budget)?;
-        let selected =
-            self.templates.select(self.passthrough, &RequestBody(source.body), budget)?;
-        let is_templated = matches!(selected, Selected::Template(_));
-        let body = match selected {
-            Selected::Template(template) => {
-                let Rendered { text, overrides: Overrides { headers, query, path } } =
-                    template.render_within(&source, Dialect::ApiGateway, budget)?;
-                mapped.replace(Mapped { headers, query, path })?;
-                Message::text(text)
-            }
-            Selected::AsItIs => message.cloned().unwrap_or_else(|| Message::text("")),
-            Selected::Refused => return Err(CustomError::NoTemplate),
-        };
-        let body = convert(self.content_handling, body)?;
-        Ok(Outgoing { body, is_templated, mapped })
+        facts.within_budget(rules.allowance, 0, |budget| {
+            let source = facts.source();
+            let mapped = self.parameters.map_within(&source, budget)?;
+            let selected =
+                self.templates.select(self.passthrough, &RequestBody(source.body), budget)?;
+            let is_templated = matches!(selected, Selected::Template(_));
+            let mut overrides = Overrides::default();
+            let body = match selected {
+                Selected::Template(template) => {
+                    let rendered = template.render_within(&source, rules.dialect, budget)?;
+                    overrides = rendered.overrides;
+                    Message::text(rendered.text)
+                }
+                Selected::AsItIs => message.cloned().unwrap_or_else(|| Message::text("")),
+                Selected::Refused => return Err(CustomError::NoTemplate),
+            };
+            let body = convert(self.content_handling, body)?;
+            Ok(Outgoing { body, is_templated, overrides, mapped })
+        })
     }
 }
 
-/// The status of a mock integration: the `statusCode` in the request that was rendered for it.
-pub fn mock_status(request: &Message) -> Option<u16> {
-    let text = str::from_utf8(&request.payload).ok()?;
-    let find = |text| parse_status(json::find(text, &[Key::Name("statusCode".into())]).ok()??);
-    // API Gateway also accepts the name without quotes.
-    let quoted = text.replacen("'statusCode'", "statusCode", 1);
-    let quoted = quoted.replacen("statusCode", "\"statusCode\"", 1);
-    find(text).or_else(|| find(&quoted))
+impl Outgoing {
+    /// Takes the parameters to send: the mapped ones, with the template's overrides.
+    ///
+    /// A mock sends none. So its overrides can be as large as a message, which lets it echo one.
+    pub fn take_parameters(&mut self) -> Result<Mapped, MapError> {
+        let Overrides { headers, query, path } = self.overrides.clone();
+        let mut parameters = std::mem::take(&mut self.mapped);
+        parameters.replace(Mapped { headers, query, path })?;
+        Ok(parameters)
+    }
 }
 
 fn convert(handling: Option<ContentHandling>, body: Message) -> Result<Message, NotBase64> {
@@ -177,6 +193,7 @@ mod tests {
     use posthorn_types::ids::ConnectionId;
 
     use super::*;
+    use crate::budget::Allowance;
     use crate::event::context::Request;
     use crate::event::handshake::{Forwarded, Handshake};
     use crate::event::ids::{MessageId, RequestId};
@@ -211,15 +228,15 @@ mod tests {
         ];
         let parameters = Arc::new(RequestParameters::parse(parameters).unwrap());
         let mapping = RequestMapping { parameters, ..request(&[("$default", template)]) };
-        let Outgoing { body, mapped, .. } =
-            outgoing(&mapping, &Message::text(r#"{"a":"b"}"#)).unwrap();
+        let mut made = outgoing(&mapping, &Message::text(r#"{"a":"b"}"#)).unwrap();
+        let mapped = made.take_parameters().unwrap();
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-        assert_eq!(body, Message::text("x"));
+        assert_eq!(made.body, Message::text("x"));
         assert_eq!(mapped.headers, [pair("Other", "kept"), pair("X-Kind", "b")]);
         assert_eq!(mapped.query, [pair("q", "2")]);
-        let error = outgoing(&mapping, &Message::text(r#"{"a":"b\r\nC: d"}"#)).unwrap_err();
+        let mut made = outgoing(&mapping, &Message::text(r#"{"a":"b\r\nC: d"}"#)).unwrap();
         let name = "X-Kind".to_owned();
-        assert_eq!(error, CustomError::Map(MapError::ControlCharacter { name }));
+        assert_eq!(made.take_parameters(), Err(MapError::ControlCharacter { name }));
     }
 
     #[test]
@@ -262,7 +279,8 @@ mod tests {
             origin: None,
             shows_origin: false,
         });
-        let Outgoing { body, mapped, .. } = mapping.outgoing(&Facts::of(&event), None).unwrap();
+        let Outgoing { body, mapped, .. } =
+            mapping.outgoing(&Facts::of(&event), None, MappingRules::default()).unwrap();
         assert_eq!(body, Message::text("1 2 {}"));
         assert_eq!(mapped.headers, [("Key".to_owned(), "1".to_owned())]);
         assert_eq!(mapped.query, [("q".to_owned(), "2".to_owned())]);
@@ -284,18 +302,21 @@ mod tests {
 
     #[test]
     fn a_request_and_its_reply_share_one_budget() {
-        let costly = "#foreach($a in [1..150])#foreach($b in [1..1000])#set($c = $b)#end#end";
-        let mapping = CustomMapping {
-            request: request(&[("$default", costly)]),
-            ..custom(vec![("$default", response(&[("$default", costly)]))])
-        };
+        let quick = MappingRules { allowance: Allowance::Quick, ..MappingRules::default() };
         let message = Message::text("{}");
-        assert!(reply(&mapping, 200, &message).is_ok());
-        let replied = with_facts(&message, |facts| {
-            assert!(mapping.request.outgoing(facts, Some(&message)).is_ok());
-            mapping.reply(facts, 200, &Fields::default(), &message)
-        });
-        assert!(matches!(replied, Err(CustomError::Render(_))), "{replied:?}");
+        let with_loops = |in_request: usize, in_reply: usize| {
+            let text = |count| "#foreach($b in [1..1000])#set($c = $b)#end".repeat(count);
+            CustomMapping {
+                request: request(&[("$default", &text(in_request))]),
+                ..custom(vec![("$default", response(&[("$default", &text(in_reply))]))])
+            }
+        };
+        let fits = |mapping| round_trip(&mapping, &message, quick).is_ok();
+        let most = (1..).take_while(|count| fits(with_loops(*count, 0))).last().unwrap();
+        assert!(fits(with_loops(0, most)));
+        let both = with_loops(most, most);
+        assert!(round_trip(&both, &message, quick).unwrap_err().is_over_budget());
+        assert!(round_trip(&both, &message, MappingRules::default()).is_ok());
     }
 
     #[test]
@@ -326,21 +347,16 @@ mod tests {
     }
 
     #[test]
-    fn a_mock_takes_its_status_from_the_rendered_request() {
-        for (text, status) in [
-            (r#"{"statusCode":200}"#, Some(200)),
-            (" { \"statusCode\" : 404 , \"x\": [] } \n", Some(404)),
-            (r#"{"statusCode":99}"#, None),
-            (r#"{"statusCode":"200"}"#, Some(200)),
-            ("{statusCode: 201}", Some(201)),
-            ("{'statusCode': 202}", Some(202)),
-            (r#"{"statusCode":2e2}"#, None),
-            (r#"{"status":200}"#, None),
-            ("200", None),
-            ("", None),
-        ] {
-            assert_eq!(mock_status(&Message::text(text)), status, "{text}");
-        }
+    fn a_response_template_reads_the_overrides_of_the_request() {
+        let stores = "#set($context.requestOverride.path.body = $input.body)";
+        let echoes = response(&[("$default", "<$context.requestOverride.path.body>")]);
+        let mapping = CustomMapping {
+            request: request(&[("$default", stores)]),
+            ..custom(vec![("$default", echoes)])
+        };
+        let text = "x".repeat(100_000);
+        let said = round_trip(&mapping, &Message::text(text.clone()), MappingRules::default());
+        assert_eq!(said.unwrap().unwrap().body, Message::text(format!("<{text}>")));
     }
 
     const REQUEST: Request = Request { id: RequestId::from_random([0; 11]), at_ms: 0, trace: None };
@@ -374,7 +390,7 @@ mod tests {
     }
 
     fn outgoing(mapping: &RequestMapping, message: &Message) -> Result<Outgoing, CustomError> {
-        with_facts(message, |facts| mapping.outgoing(facts, Some(message)))
+        with_facts(message, |facts| mapping.outgoing(facts, Some(message), MappingRules::default()))
     }
 
     fn reply(
@@ -383,7 +399,24 @@ mod tests {
         body: &Message,
     ) -> Result<Option<Reply>, CustomError> {
         let message = Message::text("{}");
-        with_facts(&message, |facts| mapping.reply(facts, status, &Fields::default(), body))
+        let response = BackendResponse { status, headers: &Fields::default(), body };
+        with_facts(&message, |facts| {
+            mapping.reply(facts, &Overrides::default(), response, MappingRules::default())
+        })
+    }
+
+    /// Maps a message to a request, and an empty response to its reply.
+    fn round_trip(
+        mapping: &CustomMapping,
+        message: &Message,
+        rules: MappingRules,
+    ) -> Result<Option<Reply>, CustomError> {
+        let body = &Message::text("");
+        let response = BackendResponse { status: 200, headers: &Fields::default(), body };
+        with_facts(message, |facts| {
+            let outgoing = mapping.request.outgoing(facts, Some(message), rules)?;
+            mapping.reply(facts, &outgoing.overrides, response, rules)
+        })
     }
 
     fn with_facts<T>(message: &Message, then: impl FnOnce(&Facts<'_>) -> T) -> T {

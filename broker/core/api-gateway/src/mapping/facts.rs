@@ -7,10 +7,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use posthorn_types::connection::message::{Message, MessageKind};
 
-use crate::budget::Budget;
+use crate::budget::{Allowance, Budget};
 use crate::event::fields::Fields;
 use crate::event::proxy::{Event, StageVariables};
-use crate::template::Source;
+use crate::template::{Dialect, Source};
 
 /// The data of one event. Parameter mappings use it as `route.request.…`, `context.…` and
 /// `stageVariables.…`, templates as `$input`, `$context` and `$stageVariables`.
@@ -26,6 +26,19 @@ pub struct Facts<'a> {
     stage_variables: &'a StageVariables,
     /// The steps that mapping the event has taken so far.
     steps_spent: AtomicU64,
+}
+
+/// The settings of a stage for its templates and mappings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MappingRules {
+    pub dialect: Dialect,
+    pub allowance: Allowance,
+}
+
+impl Default for MappingRules {
+    fn default() -> MappingRules {
+        MappingRules { dialect: Dialect::ApiGateway, allowance: Allowance::DEFAULT }
+    }
 }
 
 impl<'a> Facts<'a> {
@@ -58,17 +71,19 @@ impl<'a> Facts<'a> {
     }
 
     /// The request and the reply share one budget, because a mock's reply follows without a pause.
-    pub(super) fn within_budget<T>(
+    /// Work that fails spends nothing, so that it can be repeated with a larger allowance.
+    pub(super) fn within_budget<T, E>(
         &self,
+        allowance: Allowance,
         reply_bytes: usize,
-        work: impl FnOnce(&mut Budget) -> T,
-    ) -> T {
-        let whole = Budget::for_mapping(self.body.len().max(reply_bytes));
+        work: impl FnOnce(&mut Budget) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let whole = allowance.for_mapping(self.body.len().max(reply_bytes));
         let steps = whole.steps().saturating_sub(self.steps_spent.load(Ordering::Relaxed));
         let mut budget = Budget::new(steps, whole.bytes());
-        let result = work(&mut budget);
+        let result = work(&mut budget)?;
         self.steps_spent.fetch_add(steps - budget.steps(), Ordering::Relaxed);
-        result
+        Ok(result)
     }
 
     /// `$context` with the status of the response.

@@ -11,6 +11,7 @@ pub mod content_handling;
 pub mod custom;
 pub mod declared;
 pub mod facts;
+pub mod mock;
 pub mod parameters;
 pub mod responses;
 pub mod templates;

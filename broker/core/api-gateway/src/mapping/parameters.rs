@@ -224,12 +224,13 @@ impl RequestParameters {
         pairs.collect::<Vec<_>>().join("&")
     }
 
-    /// For an integration without templates.
+    /// Maps the parameters within the default limits.
     pub fn map(&self, source: &Source<'_>) -> Result<Mapped, MapError> {
         self.map_within(source, &mut Budget::for_mapping(source.body.len()))
     }
 
-    pub(super) fn map_within<'a>(
+    /// Takes its steps from the budget.
+    pub fn map_within<'a>(
         &'a self,
         source: &Source<'a>,
         budget: &mut Budget,

@@ -67,13 +67,7 @@ impl<T> TemplateTable<T> {
         }
     }
 
-    /// The template that the expression selects, or else that of `$default`. None if the expression
-    /// exceeds the budget of a selection.
-    pub fn find(&self, resolver: &impl Resolver) -> Option<&T> {
-        let mut budget = Budget::for_selection(resolver.request_body().len());
-        self.find_within(resolver, &mut budget).ok()?
-    }
-
+    /// The template that the expression selects, or else that of `$default`.
     pub fn find_within(
         &self,
         resolver: &impl Resolver,
@@ -124,15 +118,15 @@ mod tests {
             ("{}", "$default"),
             ("not JSON", "$default"),
         ] {
-            assert_eq!(templates.find(&RequestBody(body)), Some(&key.to_owned()), "{body}");
+            assert_eq!(find(&templates, body), Some(&key.to_owned()), "{body}");
         }
         let unnamed = TemplateTable { expression: None, ..templates };
-        assert_eq!(unnamed.find(&RequestBody("")), Some(&"$default".to_owned()));
+        assert_eq!(find(&unnamed, ""), Some(&"$default".to_owned()));
         let templates = table("$request.body.kind", &["application/json", "a"]);
-        assert_eq!(templates.find(&RequestBody("{}")), None);
+        assert_eq!(find(&templates, "{}"), None);
         let unnamed = TemplateTable { expression: None, ..templates };
-        assert_eq!(unnamed.find(&RequestBody("")), Some(&"application/json".to_owned()));
-        assert_eq!(table("fixed", &["fixed"]).find(&RequestBody("")), Some(&"fixed".to_owned()));
+        assert_eq!(find(&unnamed, ""), Some(&"application/json".to_owned()));
+        assert_eq!(find(&table("fixed", &["fixed"]), ""), Some(&"fixed".to_owned()));
     }
 
     #[test]
@@ -148,6 +142,10 @@ mod tests {
         assert_eq!(select(&other, Never, body), Selected::Refused);
         let same = table("$request.body.kind", &["b"]);
         assert_eq!(select(&same, Never, body), Selected::Template(&"b".to_owned()));
+    }
+
+    fn find<'a>(table: &'a TemplateTable<String>, body: &str) -> Option<&'a String> {
+        table.find_within(&RequestBody(body), &mut Budget::for_mapping(0)).unwrap()
     }
 
     fn select<'a>(

@@ -214,9 +214,7 @@ impl<'a> Iterator for Members<'a> {
         let (name, value) = members.next()?;
         meter.on_look();
         meter.charge(1 + name.len() / STRING_BYTES_PER_STEP);
-        for pattern in &meter.outline.name_patterns {
-            pattern.charge_slowest_search(name, meter);
-        }
+        meter.outline.name_patterns.charge_visit(name, meter);
         Some((name, Metered { value, meter }))
     }
 }

@@ -3,8 +3,8 @@
 //! Invariants:
 //!
 //! * A schema is self-contained: it cannot refer to other documents.
-//! * A validation takes at most [`STEPS_MIN`] steps, or [`STEPS_PER_BYTE`] for each byte of a
-//!   large message, whatever the schema. Its memory and its stack are limited, too.
+//! * A validation takes at most the steps of its [`Allowance`], whatever the schema. Its memory and
+//!   its stack are limited, too.
 //!
 //! Checked by `invalid_and_unsupported_schemas_are_rejected`,
 //! `expensive_messages_get_an_error` and `circular_schemas_do_not_loop_forever`.
@@ -14,10 +14,13 @@
 //! JSON matches no model. If the selection expression has no result, or one that names no model,
 //! `$default` applies, as with templates.
 
+mod match_starts;
 mod meter;
 mod metered;
+mod name_patterns;
 mod outline;
 mod pattern;
+mod pattern_table;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +32,7 @@ use posthorn_types::connection::message::{Message, MessageKind};
 use posthorn_types::json::{self, tree};
 use serde_json::Value;
 
+use crate::budget::{Allowance, LIMIT_ADVICE, OverBudget};
 use crate::mapping::templates::TemplateTable;
 use crate::model::meter::{Exhausted, Limits, Meter};
 use crate::model::metered::{Metered, MeteredJson};
@@ -42,14 +46,23 @@ pub const SCHEMA_BYTES_MAX: usize = 32 * 1024;
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 /// Each thread keeps a DFA of this size for each pattern of `patternProperties`.
 const NAME_DFA_BYTES_MAX: usize = 32 * 1024;
-pub const STEPS_MIN: usize = 4_000_000;
-pub const STEPS_PER_BYTE: usize = 32;
+/// The default limit of one validation, in the steps of a [budget](crate::budget).
+const STEPS: u64 = 384_000_000;
+/// The limit for each byte of a large message, if that is more.
+const STEPS_PER_BYTE: u64 = 256;
+/// The meter counts looks at values, each of which takes up to this many steps.
+const STEPS_PER_LOOK: u64 = 8;
+/// For building the tree of a message.
+const PARSE_STEPS_PER_BYTE: u64 = 24;
+/// The limit for finding the rule that an invalid message violates.
+const EXPLANATION_LOOKS_MAX: usize = 4_000_000;
 /// The memory of all errors that the library collects to explain one message.
 const ERRORS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The library's stack frames are much larger while it collects errors.
 const EXPLAINED_CHAIN_MAX: usize = 32;
-const TOO_EXPENSIVE: &str = "the validation is too expensive: simplify the message or the model";
+const TOO_EXPENSIVE: &str = "the validation is too expensive";
 const TOO_COMPLEX: &str = "the model is too complex";
+const NO_MATCH: &str = "value does not match the model";
 const NO_MODEL: &str = "no model applies to the message";
 
 /// A compiled schema.
@@ -134,7 +147,7 @@ impl Model {
                 why => why.into(),
             },
         })?;
-        let bytes = outline.bytes + outline.name_pattern_bytes + patterns.bytes();
+        let bytes = outline.bytes + outline.name_patterns.bytes + patterns.bytes();
         Ok(Model(State::Compiled(Arc::new(Compiled { validator, outline, bytes }))))
     }
 
@@ -154,8 +167,13 @@ impl Model {
         }
     }
 
-    /// Validates a message.
+    /// Validates a message within the default limits.
     pub fn validate(&self, text: &str) -> Result<(), ValidationError> {
+        self.validate_with(text, Allowance::DEFAULT)
+    }
+
+    /// Validates a message.
+    pub fn validate_with(&self, text: &str, allowance: Allowance) -> Result<(), ValidationError> {
         let compiled = match &self.0 {
             State::Compiled(compiled) => compiled,
             State::TooComplex(excess) => {
@@ -163,47 +181,55 @@ impl Model {
             }
             State::Invalid => return Err(ValidationError("the model is unusable".into())),
         };
+        let bytes = text.len() as u64;
+        let steps = allowance.steps(STEPS.max((STEPS_PER_BYTE + PARSE_STEPS_PER_BYTE) * bytes));
+        let steps = steps.checked_sub(PARSE_STEPS_PER_BYTE * bytes).ok_or(OverBudget)?;
+        let limits = Limits {
+            steps: (steps / STEPS_PER_LOOK) as usize,
+            // An error may also copy a path or a string of the message.
+            errors: ERRORS_BYTES_MAX / (compiled.outline.error_bytes + text.len()),
+        };
         // Checks the nesting depth before a tree is built.
         let message = json::parse(text)
             .ok()
             .and_then(|value| tree::parse(text).or_else(|_| tree::parse(&value.normalized())).ok());
         let message = message.ok_or_else(|| ValidationError("not JSON".into()))?;
-        compiled.validate(&message, text.len())
+        compiled.validate(&message, limits, allowance)
     }
 }
 
 impl Compiled {
-    fn validate(&self, value: &Value, text_bytes: usize) -> Result<(), ValidationError> {
-        let Compiled { validator, outline, .. } = self;
-        let mut limits = Limits {
-            steps: STEPS_MIN.max(STEPS_PER_BYTE * text_bytes),
-            // An error may also copy a path or a string of the message.
-            errors: ERRORS_BYTES_MAX / (outline.error_bytes + text_bytes),
-        };
-        let decide = |meter: &Meter<'_>| validator.is_valid(Metered { value, meter });
-        let why = match Meter::run(outline, &mut limits, decide) {
-            Ok(true) => return Ok(()),
-            Ok(false) => {
-                let why = self.explain(value, limits);
-                why.unwrap_or_else(|| "value does not match the model".into())
-            }
-            Err(Exhausted) => TOO_EXPENSIVE.into(),
-        };
-        Err(ValidationError(why))
+    fn validate(
+        &self,
+        value: &Value,
+        mut limits: Limits,
+        allowance: Allowance,
+    ) -> Result<(), ValidationError> {
+        let decide = |meter: &Meter<'_>| self.validator.is_valid(Metered { value, meter });
+        if Meter::run(&self.outline, &mut limits, decide).map_err(|Exhausted| OverBudget)? {
+            return Ok(());
+        }
+        match self.explain(value, limits) {
+            Ok(Some(why)) => Err(ValidationError(why)),
+            // The full allowance may be enough for an explanation.
+            Err(Exhausted) if allowance == Allowance::Quick => Err(OverBudget.into()),
+            Ok(None) | Err(Exhausted) => Err(ValidationError(NO_MATCH.into())),
+        }
     }
 
     /// Names the first rule that an invalid message violates, if that is cheap.
-    fn explain(&self, value: &Value, mut limits: Limits) -> Option<Box<str>> {
+    fn explain(&self, value: &Value, mut limits: Limits) -> Result<Option<Box<str>>, Exhausted> {
         if self.outline.chain > EXPLAINED_CHAIN_MAX {
-            return None;
+            return Ok(None);
         }
+        limits.steps = limits.steps.min(EXPLANATION_LOOKS_MAX);
         let explain = |meter: &Meter<'_>| {
             let error = self.validator.validate(Metered { value, meter }).err()?;
             let at = error.instance_path().to_string();
             // The message itself may be long or confidential.
             Some(format!("{}{}", error.masked(), ValuePath(&at)).into())
         };
-        Meter::run(&self.outline, &mut limits, explain).ok()?
+        Meter::run(&self.outline, &mut limits, explain)
     }
 }
 
@@ -212,19 +238,36 @@ impl ValidationError {
     pub fn is_undecided(&self) -> bool {
         [TOO_EXPENSIVE, TOO_COMPLEX, NO_MODEL].iter().any(|start| self.0.starts_with(start))
     }
+
+    /// Whether a larger [`Allowance`] may give another result.
+    pub fn is_over_budget(&self) -> bool {
+        self.0.starts_with(TOO_EXPENSIVE)
+    }
+}
+
+impl From<OverBudget> for ValidationError {
+    fn from(OverBudget: OverBudget) -> ValidationError {
+        let why = format!("{TOO_EXPENSIVE}: simplify the message or the model. {LIMIT_ADVICE}");
+        ValidationError(why.into())
+    }
 }
 
 impl RequestModels {
     /// Validates a message before it is sent to its backend.
-    pub fn validate_message(&self, message: &Message) -> Result<(), ValidationError> {
+    pub fn validate_message(
+        &self,
+        message: &Message,
+        allowance: Allowance,
+    ) -> Result<(), ValidationError> {
         let RequestModels(models) = self;
         let text = match message.kind {
             MessageKind::Text => str::from_utf8(&message.payload).ok(),
             MessageKind::Binary => None,
         };
         let text = text.ok_or_else(|| ValidationError("not text".into()))?;
-        let model = models.find(&RequestBody(text));
-        model.ok_or_else(|| ValidationError(NO_MODEL.into()))?.validate(text)
+        let mut budget = allowance.for_selection(text.len());
+        let model = models.find_within(&RequestBody(text), &mut budget)?;
+        model.ok_or_else(|| ValidationError(NO_MODEL.into()))?.validate_with(text, allowance)
     }
 }
 

@@ -4,14 +4,14 @@
 //! without a look, and a few of these can multiply. A subschema that may not look is *blind*.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use jsonschema::{Draft, Registry};
 use referencing::Resolver;
 use serde_json::{Map, Value};
 
 use crate::model::metered::digits;
-use crate::model::pattern::{Pattern, Patterns};
+use crate::model::name_patterns::NamePatterns;
+use crate::model::pattern::Patterns;
 
 /// These apply their subschemas to the same value.
 const SAME_VALUE: [&str; 7] = ["allOf", "anyOf", "oneOf", "not", "if", "then", "else"];
@@ -60,9 +60,7 @@ pub(super) struct Outline {
     pub(super) divisor_digits: Option<f64>,
     /// Whether a string may have to be a regular expression.
     pub(super) has_regex_format: bool,
-    /// Those of `patternProperties`, for which the library searches by itself.
-    pub(super) name_patterns: Vec<Arc<Pattern>>,
-    pub(super) name_pattern_bytes: usize,
+    pub(super) name_patterns: NamePatterns,
 }
 
 /// Why no message can be validated against a schema.
@@ -124,19 +122,15 @@ impl Outline {
         let mut graph = Graph::default();
         let resolver = registry.resolver(base);
         graph.add(schema, Place { resolver, draft: Draft::Draft4, path_bytes: 0 });
-        let mut name_patterns = BTreeMap::new();
         while let Some((index, place)) = graph.unvisited.pop() {
             let Some(keywords) = graph.subschemas[index].contents.as_object() else { continue };
             graph.add_parts(index, keywords, &place);
             outline.count(keywords, place.path_bytes + place.resolver.base_uri().as_str().len())?;
-            let sources = keywords.get("patternProperties").and_then(Value::as_object);
-            for source in sources.into_iter().flat_map(Map::keys) {
-                let Some(pattern) = patterns.compile(source) else { continue };
-                outline.name_pattern_bytes += pattern.library_bytes();
-                name_patterns.insert(source, pattern);
-            }
+            outline.name_patterns.add(keywords, patterns);
         }
-        outline.name_patterns = name_patterns.into_values().collect();
+        if graph.subschemas.iter().any(|subschema| subschema.has_unevaluated) {
+            outline.name_patterns.expect_all_in_one_visit();
+        }
         graph.link_dynamic_references();
         let mut walk = Walk::new(&graph.subschemas);
         let dead_ends = walk.dead_ends_max()?;

@@ -1,8 +1,10 @@
 //! The keyword `pattern`, with a search whose work can be counted.
 //!
 //! A search takes time in proportion to the text and to the states of the pattern that are active
-//! together. Usual patterns have few, and keep returning to the same sets of them. So the search
-//! builds a DFA as it goes, and is charged for what it builds. The DFA lasts for one message.
+//! together. Usual patterns have few, and keep returning to the same sets of them. So most patterns
+//! get a complete DFA when they are compiled. For the others, a search builds the part of the DFA
+//! that it needs, and is charged for it. That part lasts for one message, because the charges must
+//! not depend on earlier messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,14 +18,17 @@ use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson::{self, NFA, State, WhichCaptures};
 use serde_json::Value;
 
+use crate::model::match_starts::MatchStarts;
 use crate::model::meter::Meter;
 use crate::model::metered::{Metered, MeteredJson};
+use crate::model::pattern_table::{PatternTable, active_states};
 
 /// Beyond the limit, so that a pattern without repetitions always fits.
 const BYTES_PER_SOURCE_BYTE: usize = 64;
 const TEXT_BYTES_PER_STEP: usize = 4;
-/// So the limit of steps also limits the memory of all DFAs.
 const MEMORY_BYTES_PER_STEP: usize = 2;
+/// The memory of all DFAs that one validation builds. Beyond it, states are dropped and built again.
+const BUILT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// For a new transition, besides its states.
 const TRANSITION_STEPS: usize = 16;
 /// For `\b`, which looks up two characters.
@@ -47,12 +52,24 @@ pub(super) struct Pattern {
 enum Matcher {
     /// Such as `^[a-z]{1,5000}$`, which only counts characters.
     Class(RepeatedClass),
-    Automaton(Box<DFA>),
+    Automaton(Box<Automaton>),
 }
 
-/// The DFAs of one validation, by the address of their pattern.
+struct Automaton {
+    dfa: DFA,
+    /// `None` if the complete DFA is too large.
+    table: Option<PatternTable>,
+    /// Only for a pattern with `\b`, which may need a search without a DFA.
+    starts: Option<MatchStarts>,
+}
+
+/// The DFAs that one validation has built, without the one that is in use.
 #[derive(Default)]
-pub(super) struct Searches(BTreeMap<usize, Built>);
+pub(super) struct Searches {
+    /// By the address of their pattern.
+    built: BTreeMap<usize, Box<Built>>,
+    bytes: usize,
+}
 
 struct Built {
     cache: Cache,
@@ -82,7 +99,8 @@ impl Patterns {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.compiled.lock().values().flatten().map(|pattern| pattern.bytes()).sum()
+        let compiled = self.compiled.lock();
+        compiled.values().flatten().map(|pattern| pattern.bytes() + pattern.table_bytes()).sum()
     }
 }
 
@@ -109,44 +127,107 @@ impl Pattern {
         }
     }
 
+    /// The memory of the pattern without its table.
     fn bytes(&self) -> usize {
         let compiled = match &self.matcher {
             Matcher::Class(_) => size_of::<Pattern>() + self.source.len() * BYTES_PER_SOURCE_BYTE,
             // Its lists may have grown to twice their length.
-            Matcher::Automaton(dfa) => size_of::<DFA>() + 2 * dfa.get_nfa().memory_usage(),
+            Matcher::Automaton(automaton) => {
+                let starts = automaton.starts.as_ref().map_or(0, MatchStarts::bytes);
+                size_of::<Automaton>() + starts + 2 * automaton.dfa.get_nfa().memory_usage()
+            }
         };
         2048 + self.source.len() + compiled
     }
 
-    /// Charges for a search by the library, which may follow each active state for each byte.
-    pub(super) fn charge_slowest_search(&self, text: &str, meter: &Meter<'_>) {
-        let width = self.search(text, meter).1;
-        meter.charge(4 + text.len() * width / TEXT_BYTES_PER_STEP);
+    fn table(&self) -> Option<&PatternTable> {
+        match &self.matcher {
+            Matcher::Class(_) => None,
+            Matcher::Automaton(automaton) => automaton.table.as_ref(),
+        }
     }
 
-    /// Returns whether the pattern matches, and how many states may be active together.
-    fn search(&self, text: &str, meter: &Meter<'_>) -> (bool, usize) {
+    fn table_bytes(&self) -> usize {
+        self.table().map_or(0, PatternTable::bytes)
+    }
+
+    /// The most states that can be active together, if that is known without a text.
+    pub(super) fn width_max(&self) -> Option<usize> {
+        match &self.matcher {
+            Matcher::Class(_) => Some(1),
+            Matcher::Automaton(automaton) => automaton.table.as_ref()?.width_max(),
+        }
+    }
+
+    /// Charges for a search by the library, after finding how many states this text makes active.
+    pub(super) fn charge_slowest_search(&self, text: &str, meter: &Meter<'_>) {
         meter.charge(2 + text.len() / TEXT_BYTES_PER_STEP);
-        let dfa = match &self.matcher {
+        let width = self.search(text, meter).1;
+        meter.charge(library_steps(text, width));
+    }
+
+    fn is_match(&self, text: &str, meter: &Meter<'_>) -> bool {
+        meter.charge(2 + text.len() / TEXT_BYTES_PER_STEP);
+        match self.table().and_then(|table| table.is_match(text)) {
+            Some(is_match) => is_match,
+            None => self.search(text, meter).0,
+        }
+    }
+
+    /// Searches without the table. Returns whether the pattern matches, and how many states may be
+    /// active together.
+    fn search(&self, text: &str, meter: &Meter<'_>) -> (bool, usize) {
+        let Automaton { dfa, starts, .. } = match &self.matcher {
             Matcher::Class(class) => return (class.is_match(text), 1),
-            Matcher::Automaton(dfa) => dfa,
+            Matcher::Automaton(automaton) => &**automaton,
         };
-        let Searches(searches) = &mut *meter.searches.borrow_mut();
-        let built = searches.entry(std::ptr::from_ref(self).addr()).or_insert_with(|| {
+        let searches = &mut *meter.searches.borrow_mut();
+        let key = std::ptr::from_ref(self).addr();
+        let mut built = searches.take(key).unwrap_or_else(|| {
             let cache = dfa.create_cache();
             meter.charge(TRANSITION_STEPS + cache.memory_usage() / MEMORY_BYTES_PER_STEP);
-            Built { cache, width: 0 }
+            Box::new(Built { cache, width: 0 })
         });
-        match built.search(dfa, text, meter) {
-            Some(is_match) => (is_match, built.width),
-            None => search_without_dfa(dfa.get_nfa(), text, meter),
+        let is_match = built.search(dfa, text, meter, searches);
+        let width = built.width;
+        searches.put(key, built);
+        match is_match {
+            Some(is_match) => (is_match, width),
+            None => search_without_dfa(dfa.get_nfa(), starts.as_ref(), text, meter),
+        }
+    }
+}
+
+impl Searches {
+    fn take(&mut self, key: usize) -> Option<Box<Built>> {
+        let built = self.built.remove(&key)?;
+        self.bytes -= built.cache.memory_usage();
+        Some(built)
+    }
+
+    fn put(&mut self, key: usize, built: Box<Built>) {
+        self.make_room_for(&built);
+        self.bytes += built.cache.memory_usage();
+        self.built.insert(key, built);
+    }
+
+    /// Drops all DFAs if they leave too little memory for the one that is in use.
+    fn make_room_for(&mut self, in_use: &Built) {
+        if self.bytes + in_use.cache.memory_usage() > BUILT_BYTES_MAX {
+            *self = Searches::default();
         }
     }
 }
 
 impl Built {
     /// Returns `None` if the pattern has `\b`, and the text is not ASCII.
-    fn search(&mut self, dfa: &DFA, text: &str, meter: &Meter<'_>) -> Option<bool> {
+    fn search(
+        &mut self,
+        dfa: &DFA,
+        text: &str,
+        meter: &Meter<'_>,
+        others: &mut Searches,
+    ) -> Option<bool> {
         let input = Input::new(text);
         let mut state =
             self.build(dfa, meter, |cache| dfa.start_state_forward(cache, &input).ok())?;
@@ -157,6 +238,7 @@ impl Built {
             let known = dfa.next_state_untagged(&self.cache, state, byte);
             state = if known.is_unknown() {
                 meter.charge(TRANSITION_STEPS + self.width);
+                others.make_room_for(self);
                 self.build(dfa, meter, |cache| dfa.next_state(cache, state, byte).ok())?
             } else {
                 known
@@ -178,9 +260,7 @@ impl Built {
         let before = self.cache.memory_usage();
         let state = transition(&mut self.cache);
         let added = self.cache.memory_usage().saturating_sub(before);
-        let row = dfa.byte_classes().alphabet_len().next_power_of_two() * size_of::<LazyStateID>();
-        // Each state also has a header, and entries in a list and a table.
-        self.width = self.width.max(added.saturating_sub(row + 45));
+        self.width = self.width.max(active_states(dfa, added));
         meter.charge(added / MEMORY_BYTES_PER_STEP);
         state
     }
@@ -189,7 +269,7 @@ impl Built {
 impl<'a> Keyword<'a, MeteredJson> for Arc<Pattern> {
     fn is_valid(&self, Metered { value, meter }: Metered<'a>) -> bool {
         meter.on_look();
-        value.as_str().is_none_or(|text| self.search(text, meter).0)
+        value.as_str().is_none_or(|text| self.is_match(text, meter))
     }
 
     fn validate(&self, text: Metered<'a>) -> Result<(), ValidationError<'a>> {
@@ -204,20 +284,44 @@ fn automaton(source: &str, bytes_max: usize) -> Option<Matcher> {
     let config = thompson::Config::new().which_captures(WhichCaptures::None);
     let nfa =
         NFA::compiler().configure(config.nfa_size_limit(Some(bytes_max))).build(source).ok()?;
-    // Only the meter limits the DFA.
-    let config = DFA::config().unicode_word_boundary(true).cache_capacity(usize::MAX / 2);
+    let config = DFA::config()
+        .unicode_word_boundary(true)
+        .cache_capacity(BUILT_BYTES_MAX)
+        .skip_cache_capacity_check(true);
     let dfa = DFA::builder().configure(config).build_from_nfa(nfa).ok()?;
-    Some(Matcher::Automaton(Box::new(dfa)))
+    // All patterns of a document share their memory, so this also limits their time together.
+    let table = PatternTable::build(&dfa, bytes_max / MEMORY_BYTES_PER_STEP);
+    let has_boundaries = dfa.get_nfa().look_set_any().contains_word_unicode();
+    let starts = if has_boundaries { MatchStarts::of_pattern(source) } else { None };
+    Some(Matcher::Automaton(Box::new(Automaton { dfa, table, starts })))
 }
 
-/// Follows all active states for each byte. Also returns their largest number.
-fn search_without_dfa(nfa: &NFA, text: &str, meter: &Meter<'_>) -> (bool, usize) {
+/// The charge for a search by the library, which may follow `width` states for each byte.
+pub(super) fn library_steps(text: &str, width: usize) -> usize {
+    4 + text.len() * width / TEXT_BYTES_PER_STEP
+}
+
+/// Follows all active states for each byte. Also returns their largest number. While none is
+/// active, it skips to the next of the `starts`.
+fn search_without_dfa(
+    nfa: &NFA,
+    starts: Option<&MatchStarts>,
+    text: &str,
+    meter: &Meter<'_>,
+) -> (bool, usize) {
     meter.charge(TRANSITION_STEPS + nfa.states().len() / 8);
     let mut visited_at = vec![usize::MAX; nfa.states().len()];
     let mut active = Vec::new();
     let mut next = Vec::new();
     let mut width = 0;
-    for at in 0..=text.len() {
+    let mut at = 0;
+    while at <= text.len() {
+        if let Some(starts) = starts.filter(|_| active.is_empty()) {
+            meter.charge(starts.steps_to_find());
+            at = text.ceil_char_boundary(at);
+            let Some(offset) = starts.find(&text[at..]) else { break };
+            at += offset;
+        }
         let byte = text.as_bytes().get(at).copied();
         if text.is_char_boundary(at) {
             active.push(nfa.start_anchored());
@@ -250,6 +354,7 @@ fn search_without_dfa(nfa: &NFA, text: &str, meter: &Meter<'_>) -> (bool, usize)
         meter.charge(1 + count);
         width = width.max(count);
         std::mem::swap(&mut active, &mut next);
+        at += 1;
     }
     (false, width)
 }

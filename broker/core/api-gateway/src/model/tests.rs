@@ -132,9 +132,11 @@ fn the_selection_expression_chooses_the_model() {
         (r#"{"x":1}"#, false),
         ("not JSON", false),
     ] {
-        assert_eq!(models.validate_message(&Message::text(text)).is_ok(), is_admitted, "{text}");
+        let result = models.validate_message(&Message::text(text), Allowance::DEFAULT);
+        assert_eq!(result.is_ok(), is_admitted, "{text}");
     }
-    assert!(models.validate_message(&Message::binary(&br#"{"y":1}"#[..])).is_err());
+    let binary = Message::binary(&br#"{"y":1}"#[..]);
+    assert!(models.validate_message(&binary, Allowance::DEFAULT).is_err());
 }
 
 /// Each definition applies the next one twice.
@@ -173,9 +175,10 @@ fn irregular(length: usize) -> String {
 
 #[test]
 fn expensive_messages_get_an_error() {
-    let numbers = json!(vec![0.5; 20_000]).to_string();
-    let text = json!(irregular(100_000)).to_string();
-    let groups: String = (0..10_000).map(|number| format!("(?<a{number}>)")).collect();
+    // The messages are so short that parsing them takes only a part of the quick allowance.
+    let numbers = json!(vec![0.5; 2000]).to_string();
+    let text = json!(irregular(8000)).to_string();
+    let groups: String = (0..800).map(|number| format!("(?<a{number}>)")).collect();
     let slow_pattern = "a[ab]{500}c";
     for (schema, text) in [
         (doubling(60, &json!({ "type": "string" }), &json!({})), r#""a""#),
@@ -195,10 +198,60 @@ fn expensive_messages_get_an_error() {
         (json!({ "format": "regex" }), &json!(groups).to_string()),
         (chain(400), &nested_lists(60)),
     ] {
-        let result = Model::compile(&schema).unwrap().validate(text);
-        let is_stopped = result.as_ref().is_err_and(|why| why.0.contains("too expensive"));
+        let result = Model::compile(&schema).unwrap().validate_with(text, Allowance::Quick);
+        let is_stopped = result.as_ref().is_err_and(ValidationError::is_over_budget);
         assert!(is_stopped, "{result:?} for {:.200}", schema.to_string());
     }
+}
+
+#[test]
+fn a_factor_raises_the_limit_that_the_error_names() {
+    // The charge for a pattern's groups grows with their square.
+    let model = Model::compile(&json!({ "format": "regex" })).unwrap();
+    let text = json!(format!("[{}]", "(?<".repeat(9000))).to_string();
+    let error = model.validate(&text).unwrap_err();
+    assert!(error.is_over_budget() && error.0.contains("step_limit_factor"), "{error:?}");
+    assert_eq!(model.validate_with(&text, Allowance::Full(4.try_into().unwrap())), Ok(()));
+}
+
+#[test]
+fn patterns_that_count_lines_or_words_accept_all_of_them() {
+    let line = "the order was shipped on monday and will arrive at your address by noon";
+    for (pattern, text) in [
+        (r"^([ -~]{0,80}\n?){1,25}$", [line; 25].join("\n")),
+        (r"^([ -~]{0,120}\n?){1,40}$", [line; 40].join("\n")),
+        (r"^(\w+\s?){1,1000}$", [line; 70].join(" ")),
+    ] {
+        let model = Model::compile(&json!({ "pattern": pattern })).unwrap();
+        assert_eq!(model.validate(&json!(text).to_string()), Ok(()), "{pattern}");
+    }
+}
+
+#[test]
+fn many_whole_words_are_searched_in_a_long_text_that_is_not_ascii() {
+    let rule = |number| json!({ "pattern": format!(r"\bword{number}\b") });
+    let schema = json!({ "not": { "anyOf": (0..200).map(rule).collect::<Value>() } });
+    let model = Model::compile(&schema).unwrap();
+    let text = "I’m a sword199 in a café ".repeat(4500);
+    assert_eq!(model.validate(&json!(text).to_string()), Ok(()));
+    let error = model.validate(&json!(text + "word199").to_string()).unwrap_err();
+    assert!(!error.is_undecided(), "{error:?}");
+}
+
+#[test]
+fn a_member_pays_once_for_each_pattern_of_its_name() {
+    let rule = |number| (format!("^kind{number}_[0-9]+$"), json!({ "type": "integer" }));
+    let schema = json!({ "patternProperties": (0..100).map(rule).collect::<Value>() });
+    let members: Value = (0..2000).map(|number| (format!("kind7_{number}"), 1)).collect();
+    assert_eq!(Model::compile(&schema).unwrap().validate(&members.to_string()), Ok(()));
+}
+
+#[test]
+fn a_message_builds_no_dfa_for_usual_patterns() {
+    let rule = |number| json!({ "pattern": format!("^(id{number}-)?[0-9a-f]{{8}}(-[0-9a-f]{{4}}){{20}}$") });
+    let model = Model::compile(&json!({ "allOf": (0..100).map(rule).collect::<Value>() })).unwrap();
+    let text = json!(format!("01234567{}", "-89ab".repeat(20))).to_string();
+    assert_eq!(model.validate_with(&text, Allowance::Quick), Ok(()));
 }
 
 #[test]
@@ -260,6 +313,14 @@ fn patterns_match_as_the_librarys_own_do() {
         r"^[^\s@]+@[^\s@]+$",
         r"\cJ",
         "^(ab){1,2}c?$",
+        r"\ba\b",
+        r"\b(é|è)a?\b",
+        r"é\b",
+        r"\b(é|a)\b",
+        r"\b(é|)",
+        "(?m)^a$",
+        "b*",
+        "a[ab]{20}c|^b",
     ];
     let texts =
         ["", "a", "A", "ab", "bc", "abc", "é", "aéa", "a é", "12", "١٢", "a@b", "a\n", "\u{feff}"];

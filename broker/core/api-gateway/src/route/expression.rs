@@ -14,7 +14,7 @@
 
 use std::borrow::Cow;
 
-use crate::budget::Budget;
+use crate::budget::{Allowance, Budget};
 use crate::route::jsonpath::{PathError, PathFault};
 pub use crate::route::reader::EvaluateError;
 use crate::route::reader::Reader;
@@ -129,7 +129,16 @@ impl Expression {
         &'a self,
         resolver: &'a impl Resolver,
     ) -> Result<Cow<'a, str>, EvaluateError> {
-        let mut budget = Budget::for_selection(resolver.request_body().len());
+        self.evaluate_with(resolver, Allowance::DEFAULT)
+    }
+
+    /// The same with another limit of steps.
+    pub fn evaluate_with<'a>(
+        &'a self,
+        resolver: &'a impl Resolver,
+        allowance: Allowance,
+    ) -> Result<Cow<'a, str>, EvaluateError> {
+        let mut budget = allowance.for_selection(resolver.request_body().len());
         self.evaluate_within(RESULT_BYTES_MAX, resolver, &mut budget)
     }
 

@@ -23,6 +23,7 @@ use std::str::FromStr;
 
 use posthorn_types::connection::message::{Message, MessageKind};
 
+use crate::budget::{Allowance, OverBudget};
 use crate::route::expression::{EvaluateError, Expression, RequestBody};
 
 /// The routes of a stage. `T` is the target of a route.
@@ -50,7 +51,7 @@ pub enum Selected<'a, T> {
         value: &'a T,
     },
     Default(&'a T),
-    /// No route matches and there is no `$default`, or the expression has exceeded its budget.
+    /// No route matches and there is no `$default`.
     None,
 }
 
@@ -90,27 +91,34 @@ impl<T> RouteTable<T> {
         table
     }
 
-    /// Allocates nothing if the expression is static, or if it is a single variable that selects a
-    /// plain string.
+    /// Selects a route within the default limits. A message that exceeds them takes no route.
     pub fn select(&self, message: &Message) -> Selected<'_, T> {
+        self.select_with(message, Allowance::DEFAULT).unwrap_or(Selected::None)
+    }
+
+    /// Selects the route of a message. Allocates nothing if the expression is static, or if it is a
+    /// single variable that selects a plain string.
+    pub fn select_with(
+        &self,
+        message: &Message,
+        allowance: Allowance,
+    ) -> Result<Selected<'_, T>, OverBudget> {
         if let Some(key) = self.expression.as_static() {
-            return self.with_key(key);
+            return Ok(self.with_key(key));
         }
-        let Some(body) = text_of(message) else { return self.default_route() };
-        match self.expression.evaluate(&body) {
-            Ok(key) => self.with_key(&key),
-            Err(EvaluateError::NotJson | EvaluateError::TooLong) => self.default_route(),
-            Err(EvaluateError::TooMuchWork) => Selected::None,
+        let Some(body) = text_of(message) else { return Ok(self.default_route()) };
+        match self.expression.evaluate_with(&body, allowance) {
+            Ok(key) => Ok(self.with_key(&key)),
+            Err(EvaluateError::NotJson | EvaluateError::TooLong) => Ok(self.default_route()),
+            Err(EvaluateError::TooMuchWork) => Err(OverBudget),
         }
     }
 
-    /// Tells operators why a message has no route. None if there is no more to say.
-    pub fn why_unrouted(&self, message: &Message) -> Option<String> {
-        match self.expression.evaluate(&text_of(message)?) {
-            Ok(key) if !key.is_empty() => Some(format!("the route key is `{key:.128}`")),
-            Err(error @ EvaluateError::TooMuchWork) => Some(error.to_string()),
-            Ok(_) | Err(EvaluateError::NotJson | EvaluateError::TooLong) => None,
-        }
+    /// Tells operators which key a message without a route has selected, if any.
+    pub fn why_unrouted(&self, message: &Message, allowance: Allowance) -> Option<String> {
+        let body = text_of(message)?;
+        let key = self.expression.evaluate_with(&body, allowance).ok()?;
+        (!key.is_empty()).then(|| format!("the route key is `{key:.128}`"))
     }
 
     /// Finds the route with this key.

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use posthorn_api_gateway::budget::Budget;
+use posthorn_api_gateway::budget::{Allowance, Budget, OverBudget};
 use posthorn_api_gateway::event::fields::Fields;
 use posthorn_api_gateway::mapping::parameters::RequestParameters;
 use posthorn_api_gateway::mapping::responses::{Answer, ResponseTable};
 use posthorn_api_gateway::route::expression::{EvaluateError, Expression, Purpose, RequestBody};
-use posthorn_api_gateway::route::table::{RouteTable, Selected};
+use posthorn_api_gateway::route::table::RouteTable;
 use posthorn_api_gateway::template::Source;
 use posthorn_types::connection::message::Message;
 use proptest::prelude::*;
@@ -49,12 +49,10 @@ fn a_message_takes_no_route_if_its_expression_exceeds_the_budget() {
         let expression = Expression::parse(&text, Purpose::Route).expect("a valid expression");
         let routes = BTreeMap::from([("$default".parse().expect("a valid key"), ())]);
         let table = RouteTable::new(expression, routes);
-        let message = Message::text(format!("[{}0]", "[0],".repeat(32_000)));
-        let (selected, cost) = measure(|| table.select(&message));
-        assert_eq!(selected, Selected::None);
-        let why = table.why_unrouted(&message);
-        assert_eq!(why.as_deref(), Some("the selection expression needs too much time or memory"));
-        cost.is_within(limit_of(Budget::for_selection(0)))
+        let message = Message::text(format!("[{}0]", "[0],".repeat(4000)));
+        let (selected, cost) = measure(|| table.select_with(&message, Allowance::Quick));
+        assert_eq!(selected, Err(OverBudget));
+        cost.is_within(limit_of(Allowance::Quick.for_selection(0)))
     });
 }
 
@@ -76,7 +74,7 @@ fn no_parameter_mappings_cost_more_than_their_budget() {
     check(6, [(paths, shapes())], |(path, shape)| {
         let value = |_| format!("route.request.body{path}");
         let (_, cost) = map_parameters(5000, value, &shape.message(8000));
-        cost.is_within(limit_of(Budget::for_mapping(0)))
+        cost.is_within(limit_of(mapping_budget()))
     });
 }
 
@@ -108,5 +106,10 @@ fn map_parameters(count: usize, value: impl Fn(usize) -> String, body: &str) -> 
         stage_variables: &BTreeMap::new(),
         overrides: None,
     };
-    measure(|| parameters.map(&source).is_ok())
+    measure(|| parameters.map_within(&source, &mut mapping_budget()).is_ok())
+}
+
+/// A part of the default steps, which keeps the tests quick.
+fn mapping_budget() -> Budget {
+    Budget::new(32_000_000, Budget::for_mapping(0).bytes())
 }

@@ -100,9 +100,8 @@ const OPERATIONS: &[&str] = &[
 
 #[test]
 fn no_template_costs_more_than_its_budget() {
-    // An eighth of the steps keeps the test quick.
-    let budget = Budget::for_mapping(0);
-    let budget = Budget::new(budget.steps() / 8, budget.bytes());
+    // A small part of the steps keeps the test quick.
+    let budget = Budget::new(4_000_000, Budget::for_mapping(0).bytes());
     let cases = OPERATIONS.iter().map(|operation| (Just(operation), shapes()));
     check(2, cases, |(operation, shape)| {
         let limits = Limits { budget, ..Limits::default() };

@@ -12,6 +12,8 @@ use crate::effects::Effects;
 pub struct Calls<R> {
     in_flight: u32,
     is_place_taken: bool,
+    /// The tasks that are routing or validating the last message. The next one waits for them.
+    deferrals: u8,
     /// Number of consecutive messages that a rate limit has rejected.
     pub throttled: u16,
     /// Messages handled since the connection's task last checked.
@@ -33,8 +35,14 @@ struct Waiting<R> {
 
 impl<R> Default for Calls<R> {
     fn default() -> Calls<R> {
-        let handled = Volume::default();
-        Calls { in_flight: 0, is_place_taken: false, throttled: 0, handled, waiting: None }
+        Calls {
+            in_flight: 0,
+            is_place_taken: false,
+            deferrals: 0,
+            throttled: 0,
+            handled: Volume::default(),
+            waiting: None,
+        }
     }
 }
 
@@ -57,6 +65,21 @@ impl<R> Calls<R> {
             waiting.places = VecDeque::new();
             self.waiting.take_if(|waiting| waiting.bucket.is_none() && waiting.closes == 0);
         }
+    }
+
+    /// Another task continues to route or validate the last message.
+    pub fn begin_deferral(&mut self) {
+        self.deferrals += 1;
+    }
+
+    pub fn end_deferral(&mut self, out: &mut Effects<R>) {
+        self.deferrals -= 1;
+        out.wakes = true;
+    }
+
+    /// Whether the client's next message must wait for the end of a deferral.
+    pub fn is_deferring(&self) -> bool {
+        self.deferrals > 0
     }
 
     /// The tokens of the connection's own rate limit.

@@ -76,6 +76,8 @@ pub struct Connection {
     expires_at: Option<Instant>,
     /// Whether the client may return with another socket. If not, the connection ends with its socket.
     is_recoverable: bool,
+    /// Whether further messages wait, because the last one has no route or no verdict yet.
+    is_deferring: bool,
     actions: SmallVec<[Action; 1]>,
 }
 
@@ -127,6 +129,7 @@ impl Connection {
             lifetime_ms_max: lifetime_max.and_then(|max| NonZeroU64::new(max.as_millis() as u64)),
             expires_at: None,
             is_recoverable: false,
+            is_deferring: false,
             actions: smallvec![Action::Register],
         }
     }
@@ -237,7 +240,7 @@ impl Connection {
                 return None;
             }
         }
-        let in_flight = self.inbox.push(message, self.limits.in_flight_max);
+        let in_flight = self.inbox.push(message, self.in_flight_max());
         self.hurry_move(now);
         in_flight
     }
@@ -248,9 +251,25 @@ impl Connection {
         now: Instant,
         is_paused: impl FnOnce() -> bool,
     ) -> Option<Message> {
-        let message = self.inbox.pop(self.limits.in_flight_max, is_paused)?;
+        if self.is_deferring {
+            return None;
+        }
+        let message = self.inbox.pop(self.in_flight_max(), is_paused)?;
         self.end_if_dispatched(now);
         Some(message)
+    }
+
+    /// Sets whether another task is still routing or validating the last dispatched message. Further
+    /// messages wait for that, so that it makes no difference where this work is done.
+    ///
+    /// Returns true if this ends the wait.
+    pub fn set_deferring(&mut self, now: Instant, is_deferring: bool) -> bool {
+        let has_ended = self.is_deferring && !is_deferring;
+        if has_ended {
+            self.excuse_backpressure(now);
+        }
+        self.is_deferring = is_deferring;
+        has_ended
     }
 
     /// Dispatched messages were answered, or never will be.
@@ -448,20 +467,26 @@ impl Connection {
     pub fn wants_input(&self) -> bool {
         match &self.state {
             State::Closing(closing) if !closing.accepts_messages() => !closing.has_input_ended(),
-            State::Open(_) | State::Closing(_) => !self.inbox.is_full(self.limits.in_flight_max),
+            State::Open(_) | State::Closing(_) => !self.inbox.is_full(self.in_flight_max()),
             _ => false,
         }
     }
 
     /// Whether the limit of messages in flight has room for the next one.
     pub fn has_room(&self) -> bool {
-        self.inbox.has_room(self.limits.in_flight_max)
+        self.inbox.has_room(self.in_flight_max())
     }
 
     /// Whether another node could continue with the socket: no message waits, and no close.
     pub fn is_movable(&self) -> bool {
         matches!(&self.state, State::Open(open) if open.planned_close().is_none())
             && self.has_room()
+    }
+
+    /// The current limit for messages in flight.
+    fn in_flight_max(&self) -> Volume {
+        let max = self.limits.in_flight_max;
+        if self.is_deferring { Volume { messages: 0, ..max } } else { max }
     }
 
     fn opened(&self, now: Instant) -> State {
@@ -479,7 +504,7 @@ impl Connection {
 
     /// The time that a client has waited for the backend does not count against it.
     fn excuse_backpressure(&mut self, now: Instant) {
-        let max = self.limits.in_flight_max;
+        let max = self.in_flight_max();
         match &mut self.state {
             State::Open(open) if !self.inbox.has_room(max) => open.on_backpressure(now),
             State::Closing(closing) if closing.accepts_messages() && self.inbox.is_full(max) => {

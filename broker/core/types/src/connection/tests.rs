@@ -319,6 +319,21 @@ fn the_socket_is_not_read_at_either_in_flight_limit() {
 }
 
 #[test]
+fn messages_wait_behind_a_deferred_one_even_at_a_paused_node() {
+    let now = Instant::now();
+    let in_flight_max = Volume { messages: 16, bytes: 100_000 };
+    let mut connection = open(now, Limits { in_flight_max, ..limit_values() });
+    assert!(connection.on_message(now, message(ONE)).is_some());
+    assert!(!connection.set_deferring(now, true));
+    assert_eq!(connection.on_message(now, Message::text("next")), None);
+    assert_eq!(connection.poll_message(now, || true), None);
+    assert!(connection.wants_input(), "Pongs and the Close frame are still read");
+    assert!(!connection.is_movable());
+    assert!(connection.set_deferring(now, false));
+    assert_eq!(connection.poll_message(now, || false), Some(Message::text("next")));
+}
+
+#[test]
 fn a_fenced_run_closes_connections_and_rejects_handshakes() {
     let now = Instant::now();
     let mut asking = asking();

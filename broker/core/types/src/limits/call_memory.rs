@@ -61,6 +61,11 @@ impl Account {
         self.charge_within(bytes, SHARED_BYTES_MAX / 4)
     }
 
+    /// Takes nothing from the shared budget.
+    pub fn charge_allowance(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
+        self.charge_within(bytes, 0)
+    }
+
     fn charge_within(self: &Arc<Self>, bytes: usize, shared_max: usize) -> Option<Charge> {
         let mut own = self.bytes.lock();
         let wanted = beyond_allowance(*own + bytes);

@@ -1,0 +1,63 @@
+//! Charges for the patterns of `patternProperties`, for which the library searches by itself.
+//!
+//! The meter sees only that the library visits a member, and not which patterns it then tries. So
+//! each visit pays for the most expensive searches that can follow.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::{Map, Value};
+
+use crate::model::meter::Meter;
+use crate::model::pattern::{Pattern, Patterns, library_steps};
+
+/// The patterns of all `patternProperties` of a schema.
+#[derive(Default)]
+pub(super) struct NamePatterns {
+    /// The patterns whose number of active states is known only after a search, by their source.
+    unpredictable: BTreeMap<Box<str>, Arc<Pattern>>,
+    /// The most states that one of the other patterns can have active together.
+    width_max: usize,
+    /// How many of the other patterns the library may try in one visit.
+    searches_max: usize,
+    /// How many of the other patterns there are.
+    count: usize,
+    /// The library's memory for all patterns.
+    pub(super) bytes: usize,
+}
+
+impl NamePatterns {
+    /// Adds the patterns among the keywords of one subschema.
+    pub(super) fn add(&mut self, keywords: &Map<String, Value>, patterns: &Patterns) {
+        let Some(Value::Object(sources)) = keywords.get("patternProperties") else { return };
+        let mut count = 0;
+        for source in sources.keys() {
+            let Some(pattern) = patterns.compile(source) else { continue };
+            self.bytes += pattern.library_bytes();
+            if let Some(width) = pattern.width_max() {
+                self.width_max = self.width_max.max(width);
+                count += 1;
+            } else {
+                self.unpredictable.insert(source.as_str().into(), pattern);
+            }
+        }
+        self.count += count;
+        // Without this keyword, the library visits the members again for each pattern.
+        let has_additional = keywords.contains_key("additionalProperties");
+        let searches = if has_additional { count } else { count.min(1) };
+        self.searches_max = self.searches_max.max(searches);
+    }
+
+    /// For `unevaluatedProperties`, one visit may try the patterns of all subschemas.
+    pub(super) fn expect_all_in_one_visit(&mut self) {
+        self.searches_max = self.count;
+    }
+
+    /// The library visits a member with this name.
+    pub(super) fn charge_visit(&self, name: &str, meter: &Meter<'_>) {
+        meter.charge(self.searches_max * library_steps(name, self.width_max));
+        for pattern in self.unpredictable.values() {
+            pattern.charge_slowest_search(name, meter);
+        }
+    }
+}

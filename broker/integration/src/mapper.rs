@@ -1,0 +1,55 @@
+//! Runs the templates and parameter mappings of an integration within the limits of its stage.
+
+use posthorn_api_gateway::budget::{Allowance, LIMIT_ADVICE};
+use posthorn_api_gateway::event::proxy::Event;
+use posthorn_api_gateway::mapping::custom::CustomError;
+use posthorn_api_gateway::mapping::facts::{Facts, MappingRules};
+use posthorn_api_gateway::mapping::parameters::{Mapped, RequestParameters};
+use posthorn_base::workload::Workload;
+
+use crate::CallError;
+
+/// The rules of a stage, and the queue for an integration's expensive work.
+#[derive(Default)]
+pub(super) struct Mapper {
+    pub rules: MappingRules,
+    pub workload: Workload,
+}
+
+impl Mapper {
+    /// Runs `work` at once if it takes few steps. Otherwise it begins again when it has a turn.
+    pub(super) async fn run<T>(
+        &self,
+        work: impl Fn(MappingRules) -> Result<T, CustomError>,
+    ) -> Result<T, CustomError> {
+        match work(MappingRules { allowance: Allowance::Quick, ..self.rules }) {
+            Err(error) if error.is_over_budget() => (),
+            result => return result,
+        }
+        // Boxed, so that the futures of cheap calls stay small.
+        Box::pin(self.workload.run(|| work(self.rules))).await
+    }
+
+    /// Evaluates the parameters of an integration without templates.
+    pub(super) async fn parameters(
+        &self,
+        parameters: &RequestParameters,
+        event: &Event<'_>,
+    ) -> Result<Mapped, CallError> {
+        if parameters.is_empty() {
+            return Ok(Mapped::default());
+        }
+        let facts = Facts::of(event);
+        let source = facts.source();
+        let map = |rules: MappingRules| {
+            let mut budget = rules.allowance.for_mapping(source.body.len());
+            Ok(parameters.map_within(&source, &mut budget)?)
+        };
+        self.run(map).await.map_err(|error| CallError::NotMapped(describe(&error)))
+    }
+}
+
+/// The text of an error for operators, with the setting that raises an exceeded limit.
+pub(super) fn describe(error: &CustomError) -> String {
+    if error.is_over_budget() { format!("{error}. {LIMIT_ADVICE}") } else { error.to_string() }
+}
