@@ -4,3 +4,4 @@
 mod data;
 mod libraries;
 mod rolling;
+mod stage_settings;

@@ -4,6 +4,7 @@
 //! in [`Document::parse`], as a warning: exports are restored through it.
 
 mod quotations;
+mod stored_form;
 
 use std::path::Path;
 
@@ -51,16 +52,21 @@ impl Document {
             schema::warn_of_ignored(&written, &whole);
             Blanks { schema: &schema::API_FILE, environment: &[], findings: whole }.check(&tree);
             check_forms("", &schema::API_FILE, &tree, &whole);
-            Some(Document { id: id.to_owned(), api: tree["apis"][id].take() })
+            // The document must equal the one that nodes read from its stored form.
+            let mut api = tree["apis"][id].take();
+            stored_form::to_tags(&mut api);
+            stored_form::from_tags(&mut api);
+            Some(Document { id: id.to_owned(), api })
         });
         document.iter().for_each(|document| document.check_limits(&whole));
         findings.finish(document)
     }
 
-    /// A document that [`Document::to_json`] has written. `None` if a later release has.
+    /// A document that [`Document::to_stored_json`] has written. `None` if a later release has.
     pub fn stored(id: &str, format: u32, text: &str) -> Option<Document> {
         let mut tree: Value = serde_json::from_str(text).ok()?;
-        let api = tree.get_mut("apis")?.get_mut(id)?.take();
+        let mut api = tree.get_mut("apis")?.get_mut(id)?.take();
+        stored_form::from_tags(&mut api);
         (format == Document::FORMAT).then(|| Document { id: id.to_owned(), api })
     }
 
@@ -106,6 +112,19 @@ impl Document {
 
     pub fn to_json(&self) -> String {
         self.to_tree().to_string()
+    }
+
+    /// The text for the directory and for exports, which the previous release can read, too.
+    pub fn to_stored_json(&self) -> String {
+        Document::to_stored_tree(&self.id, self.to_tree()).to_string()
+    }
+
+    /// Like [`Document::to_stored_json`], for the tree of an API file with the API `id`.
+    pub fn to_stored_tree(id: &str, mut tree: Value) -> Value {
+        if let Some(api) = tree.get_mut("apis").and_then(|apis| apis.get_mut(id)) {
+            stored_form::to_tags(api);
+        }
+        tree
     }
 
     /// The API without credentials. Templates and stage variables remain.
@@ -212,13 +231,16 @@ pub(super) fn members(value: &Value) -> impl Iterator<Item = (&String, &Value)> 
 fn tree_of(id: &str, text: &str) -> Result<Value, Fault> {
     let fault = |rule: String| Err(Fault::new("document", rule));
     // Not all JSON is YAML, but only the parser for YAML notices a duplicate key.
-    let tree: Value = match (tree::parse(text), yaml::parse_tree(text)) {
+    let mut tree: Value = match (tree::parse(text), yaml::parse_tree(text)) {
         (_, Err(error)) if error.rule.starts_with(DUPLICATE_KEY) => {
             return fault(error.to_string());
         }
         (Ok(tree), _) | (_, Ok(tree)) => tree,
         (Err(_), Err(error)) => return fault(error.to_string()),
     };
+    if let Some(api) = tree.get_mut("apis").and_then(|apis| apis.get_mut(id)) {
+        stored_form::from_tags(api);
+    }
     let bytes = tree.to_string().len();
     if bytes > Document::BYTES_MAX {
         return fault(format!(

@@ -120,7 +120,8 @@ impl Deployer {
                 own.digest == digest
                     && Document::stored(&api, own.format, &own.text).as_ref() == Some(&document)
             });
-            let text = equal.map_or_else(|| document.to_json().into(), |own| own.text.clone());
+            let text =
+                equal.map_or_else(|| document.to_stored_json().into(), |own| own.text.clone());
             Ok((StoredDocument { format: Document::FORMAT, text, digest }, lines_of(&warnings)))
         };
         self.participant.compiler.run(parse).await.ok_or(DeployError::Busy)?

@@ -91,12 +91,13 @@ async fn collect(service: &mut Service<'_>) -> Result<Export, Exit> {
             continue;
         }
         for stage in api.stages.iter().filter(|stage| !stage.is_closing) {
+            let document = service.document(api_id, stage.deployment).await?;
             stages.push(ExportedStage {
                 api_id: api_id.clone(),
                 stage: stage.name.clone(),
                 deployment: stage.deployment,
                 note: stage.history.first().map(|change| change.note.clone()).unwrap_or_default(),
-                document: service.document(api_id, stage.deployment).await?,
+                document: Document::to_stored_tree(api_id, document),
             });
         }
     }
@@ -128,7 +129,8 @@ async fn restore_stage(
             let what = format!("{api_id}/{stage} is being removed");
             return Err(fail(Exit::Failed, &what, Some("finish that with `posthorn apis remove`")));
         }
-        if service.document(api_id, existing.deployment).await? != *document {
+        let current = service.document(api_id, existing.deployment).await?;
+        if Document::to_stored_tree(api_id, current) != *document {
             warn(&format!("{api_id}/{stage} is kept, although it differs from the export"));
         } else if !arguments.json {
             report(&format!("{api_id}/{stage} already has this document"));

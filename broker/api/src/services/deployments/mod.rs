@@ -81,12 +81,11 @@ impl Deployments {
         } else {
             let all = self.deployer().read().await.map_err(status_of)?;
             let stored = all.document(&api, deployment).ok();
+            let document = stored.and_then(|own| Document::stored(&api, own.format, &own.text));
             if access.may_deploy(&api) {
-                response.document = stored.map(|own| own.text.to_string()).unwrap_or_default();
+                response.document = document.as_ref().map(Document::to_json).unwrap_or_default();
             }
-            stored
-                .and_then(|own| Document::stored(&api, own.format, &own.text))
-                .map(|own| own.masked())
+            document.map(|document| document.masked())
         };
         let Some(visible) = masked.and_then(|own| replies::visible_part(&api, own, &access)) else {
             // Others must not learn what exists.

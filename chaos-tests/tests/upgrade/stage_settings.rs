@@ -1,0 +1,76 @@
+//! Deployments with settings that release 0.8.0 does not know survive a downgrade to it.
+
+use std::fs;
+use std::path::Path;
+
+use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::deployments::{DEPLOYER, Deployer, ask, granting, saying};
+use posthorn_chaos::process::{Launch, binary};
+use posthorn_chaos::releases::V0_8;
+use posthorn_chaos::within;
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_release_serves_exports_and_restores_them_and_the_new_one_finds_them_again() {
+    let old = V0_8.launch();
+    let old_binary = old.release.clone().unwrap();
+    let mut cluster = granting(2, "chat: {}").one_voter().prepare();
+    cluster.equip(1, old.clone());
+    cluster.bring_up(0..2).await;
+    let mut api = saying("hello");
+    api["stages"]["prod"]["step_limit_factor"] = 3.into();
+    api["stages"]["prod"]["legacy"] = json!(["null_filters", "null_references"]);
+
+    // A cluster with both releases.
+    Deployer::at(&cluster, 0).await.deploy("chat", &api).await;
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "hello");
+    assert_eq!(ask(&cluster, 1, "/chat/prod").await, "hello");
+    assert_eq!(current_document(&cluster).await, api);
+    run(&binary(), &cluster, "apis export --output new.json").await;
+
+    // The downgrade, on the same disks.
+    restart(&mut cluster, &old).await;
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "hello");
+    run(&old_binary, &cluster, "apis export --output old.json").await;
+
+    // The old release restores the exports of both releases to empty disks.
+    for file in ["new.json", "old.json"] {
+        for node in [1, 0] {
+            cluster.take(node).kill().await;
+            fs::remove_dir_all(cluster.data_dir(node)).unwrap();
+        }
+        cluster.bring_up(0..2).await;
+        run(&old_binary, &cluster, &format!("apis restore {file}")).await;
+        assert_eq!(ask(&cluster, 1, "/chat/prod").await, "hello", "{file}");
+    }
+
+    restart(&mut cluster, &Launch::default()).await;
+    assert_eq!(ask(&cluster, 1, "/chat/prod").await, "hello");
+    assert_eq!(current_document(&cluster).await, api);
+}
+
+async fn restart(cluster: &mut Cluster, release: &Launch) {
+    for node in [1, 0] {
+        cluster.stop(node).await;
+        cluster.equip(node, release.clone());
+    }
+    cluster.bring_up(0..2).await;
+}
+
+/// The API `chat`, as node 0 shows it.
+async fn current_document(cluster: &Cluster) -> Value {
+    let deployer = Deployer::at(cluster, 0).await;
+    let number = deployer.api("chat").await.stages[0].deployment;
+    let mut tree: Value = deployer.get("chat", number).await.unwrap().document.parse().unwrap();
+    tree["apis"]["chat"].take()
+}
+
+/// Runs a command for node 0 in the cluster's folder. It must succeed.
+async fn run(program: &Path, cluster: &Cluster, words: &str) {
+    let mut command = Command::new(program);
+    command.args(words.split(' ')).current_dir(cluster.folder()).env("POSTHORN_TOKEN", DEPLOYER);
+    command.arg("--api").arg(cluster.node(0).at("api").to_string());
+    let output = within(words, command.kill_on_drop(true).output()).await.unwrap();
+    assert!(output.status.success(), "{words}: {output:?}");
+}
