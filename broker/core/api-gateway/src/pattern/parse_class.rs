@@ -5,7 +5,7 @@ use regex_syntax::hir::ClassUnicode;
 use crate::pattern::look::Alphabet;
 use crate::pattern::parse::{Parsed, Parser};
 use crate::pattern::sets::Property;
-use crate::pattern::{Difference, sets};
+use crate::pattern::{Difference, PatternError, sets};
 
 /// The names that Rust allows in `[[:name:]]`.
 const RUST_CLASS_NAMES: [&str; 14] = [
@@ -129,6 +129,8 @@ impl Parser<'_> {
                     None => self.class(),
                 };
             }
+            // With `(?x)`, Java drops an ampersand before a space.
+            Some('&') if self.cursor.flags.allows_comments => self.note(Difference::StrayAmpersand),
             Some(_) => {}
         }
         // Where a range begins, `\v` is one character.
@@ -148,6 +150,10 @@ impl Parser<'_> {
         if self.cursor.peek() != Some('-') || self.is_at_rust_operator() {
             return Ok(None);
         }
+        // Rust sees no range in `[--!]`, `[]-\w]` and `[~~-!]`.
+        let may_stand_alone = low == '-' as u32
+            || low == ']' as u32
+            || self.cursor.since(start.saturating_sub(1)).starts_with("~~");
         let hyphen = self.cursor.at;
         self.cursor.at += 1;
         let next = self.cursor.peek();
@@ -155,15 +161,18 @@ impl Parser<'_> {
             self.cursor.at = hyphen;
             return Ok(None);
         }
-        let high = self.code_point()?;
+        let high = match self.code_point() {
+            // A class such as `\w` cannot end a range.
+            Err(PatternError::Invalid(_)) if may_stand_alone => 0,
+            high => high?,
+        };
         if next == Some('[') || high < low {
             self.note_rust_syntax(start);
         }
         if high >= low {
             return Ok(Some(high));
         }
-        // Rust sees no range in `[a--]`, `[--!]` and `[]-!]`.
-        if next == Some('-') || low == '-' as u32 || low == ']' as u32 {
+        if may_stand_alone || next == Some('-') {
             self.cursor.at = hyphen;
             return Ok(None);
         }

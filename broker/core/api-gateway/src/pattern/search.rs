@@ -20,8 +20,8 @@ use crate::pattern::marks::Marks;
 use crate::pattern::program::{Action, Branch, Place, Program, Shortcut};
 
 const INSTRUCTION_STEPS: usize = 7;
-/// For a byte that is skipped because of its key.
-const SKIP_STEPS: usize = 2;
+/// For finding the key of a character, for each of its bytes.
+const KEY_BYTE_STEPS: usize = 2;
 /// A run of skipped characters stops at each multiple of this to leave a mark. Another attempt
 /// that enters the run finds the mark, and does not read to the run's end again.
 const RUN_BYTES: usize = 32;
@@ -105,7 +105,7 @@ impl<'a> Search<'a> {
                 let mut failed = start;
                 if !self.program.is_anchored {
                     failed = self.program.leading_run.skip(self.text, start, usize::MAX);
-                    budget.pay(SKIP_STEPS * (failed - start))?;
+                    budget.pay(KEY_BYTE_STEPS * (failed - start))?;
                 }
                 self.from = self.position_after(failed);
                 continue;
@@ -144,7 +144,7 @@ impl<'a> Search<'a> {
         let first = self.program.instructions[usize::from(self.program.start)].first;
         let last = if self.program.is_anchored { 0 } else { self.text.len() };
         let at = KeySet::ALL.without(first).skip(self.text, self.from, last);
-        budget.pay(INSTRUCTION_STEPS + SKIP_STEPS * (at - self.from))?;
+        budget.pay(INSTRUCTION_STEPS + KEY_BYTE_STEPS * (at - self.from))?;
         Ok((at <= last).then_some(at))
     }
 
@@ -174,9 +174,9 @@ impl<'a> Search<'a> {
     ) -> Result<Option<usize>, OverBudget> {
         let program = self.program;
         loop {
-            budget.pay(INSTRUCTION_STEPS)?;
             let instruction = &program.instructions[usize::from(state.place)];
             let (key, length) = key_at(self.text, state.at);
+            budget.pay(INSTRUCTION_STEPS + KEY_BYTE_STEPS * length)?;
             if !instruction.first.contains(key) {
                 return Ok(None);
             }
@@ -262,7 +262,7 @@ impl<'a> Search<'a> {
         if let Some(Shortcut::Run(keys)) = branch.shortcut.as_deref() {
             let end = keys.skip(self.text, state.at, state.at.next_multiple_of(RUN_BYTES));
             if end > state.at {
-                budget.pay(SKIP_STEPS * (end - state.at))?;
+                budget.pay(KEY_BYTE_STEPS * (end - state.at))?;
                 state.at = end;
                 state.empty_iterations = 0;
             }

@@ -9,7 +9,7 @@ use crate::pattern::cursor::Flags;
 use crate::pattern::look::{Alphabet, LINE_BREAKS};
 
 /// For each range of the sets in one operation.
-const RANGE_STEPS: usize = 15;
+const RANGE_STEPS: usize = 20;
 /// For parsing the definition of a named class, besides its tables.
 const DEFINITION_STEPS: usize = 2000;
 /// For copying the Unicode table of one property. None has more than 1,000 ranges.

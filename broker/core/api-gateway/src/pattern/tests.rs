@@ -70,6 +70,7 @@ fn the_syntax_of_rust_works_and_is_noted() {
         (r"\p{Greek}", "λ", r"\p{Greek}"),
         (r"\u{1F600}", "😀", r"\u{1F600}"),
         ("[A-[]", "Z", "A-["),
+        (r"[--\w]+", "a-", r"--\w"),
     ] {
         let pattern = compile(text, Extent::WholeText);
         assert!(pattern.is_match(matched), "{text}");
@@ -109,7 +110,7 @@ fn usual_searches_take_few_steps_for_each_byte() {
         (r"(?is).*\bслово\b.*", &russian, 12),
         ("(?s).*<b>(.*?)</b>.*", &english, 12),
         ("(?s).*<a>(.*?)</a>.*", &english, 12),
-        (&alternatives, &russian, 50),
+        (&alternatives, &russian, 60),
     ] {
         let compiled = compile(pattern, Extent::Anywhere);
         let mut budget = Budget::UNLIMITED;

@@ -3,7 +3,7 @@
 //! The generator leaves out what the manual lists as different:
 //!
 //! * Rust's syntax, such as `[[:alpha:]]`, `--` in a class, and `a{2}{3}`.
-//! * In a class, `&&` that is followed by nothing, or by a single `&`.
+//! * In a class, `&&` before nothing or before a single `&`, and `&` before a space with `(?x)`.
 //! * Letters, digits and spaces beyond ASCII, if `\w`, `\d`, `\s`, `\b` or `(?i)` may meet them and
 //!   the pattern does not select an alphabet.
 //! * Emoji, where Java can match between their two UTF-16 units.
@@ -256,7 +256,7 @@ impl Generator<'_> {
         let mut text = self.word("[ [ [^").to_owned();
         let count = 1 + self.random.below(4);
         for index in 0..count {
-            if index > 0 && self.random.one_in(8) {
+            if index > 0 && self.random.one_in(8) && !text.ends_with('&') {
                 text += "&&";
             }
             let item = match self.random.below(8) {
