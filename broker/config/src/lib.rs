@@ -435,8 +435,9 @@ impl Config {
             usage::validate(&written.api_keys, &written.usage_plans, &secrets, &whole);
         let aws = Arc::new(aws?);
         let domains = api_files.iter().flat_map(|file| &file.domains);
-        let addresses =
-            domain::addresses(domains, &apis, &aws.region).with_missing(served.missing());
+        let addresses = domain::addresses(domains, &apis, &aws.region)
+            .with_missing(served.missing())
+            .with_local_mappings(edge.local_api_mappings);
         let definitions = Definitions::of(api_files.iter().map(|file| &file.tree));
         let config = Config {
             path: path.to_owned(),

@@ -98,6 +98,9 @@ pub struct EdgeSettings {
     /// Callers of the `@connections` API at this listener. API Gateway serves this API at the clients' address,
     /// and applications derive its URL from `domainName`. It is always available at `api.listen`, too.
     pub connections_api: ApiCallers,
+    /// Also apply the API mappings of all `domain_names` at `localhost` and at IP addresses, for the paths that mean
+    /// nothing else there. `posthorn dev` sets this, so that an application with a custom domain name needs no DNS record.
+    pub local_api_mappings: bool,
     /// Maximum time from the TCP connection to the last byte of the request. The backend's time to respond to
     /// `$connect` does not count. A reload applies it.
     pub handshake_timeout_ms: Millis,
@@ -398,6 +401,7 @@ impl Default for EdgeSettings {
             tls: None,
             insecure: false,
             connections_api: ApiCallers::Principals,
+            local_api_mappings: false,
             handshake_timeout_ms: Millis::new(10_000),
             header_bytes_max: 16 * 1024,
             url_bytes_max: 4096,

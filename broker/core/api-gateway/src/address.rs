@@ -14,7 +14,10 @@
 //!
 //! Paths are compared as written: `..` is not resolved, and the only escape is `%24` for a dollar sign.
 
+mod local;
 mod missing;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -46,6 +49,8 @@ pub struct Addresses {
     /// These have `/{stage}` for clients only as the default API. So a deployment takes no path away.
     deployed: BTreeSet<Arc<str>>,
     missing: Missing,
+    /// Whether the mappings of all domain names also apply at local hosts.
+    has_local_mappings: bool,
 }
 
 /// The stages of an API, and how they can be reached.
@@ -89,9 +94,15 @@ impl Addresses {
         domains: BTreeMap<DomainName, BTreeMap<MappingKey, Target>>,
     ) -> Addresses {
         let execute_api = format!(".execute-api.{region}.amazonaws.com");
-        let deployed = BTreeSet::new();
-        let missing = Missing::default();
-        Addresses { domains, apis, execute_api, default_api: None, deployed, missing }
+        Addresses {
+            domains,
+            apis,
+            execute_api,
+            default_api: None,
+            deployed: BTreeSet::new(),
+            missing: Missing::default(),
+            has_local_mappings: false,
+        }
     }
 
     pub fn with_default_api(self, default_api: Option<Arc<str>>) -> Addresses {
@@ -135,9 +146,12 @@ impl Addresses {
         }
         let (first, rest) = first_segment(inside);
         let (second, behind) = first_segment(rest.get(1..).unwrap_or_default());
-        match self.target(first, second) {
-            Some(target) => Some((target, behind)),
-            None => Some((self.owner_of_short_path(first)?, rest)),
+        if let Some(target) = self.target(first, second) {
+            return Some((target, behind));
+        }
+        match self.owner_of_short_path(first) {
+            Some(target) => Some((target, rest)),
+            None => Some((self.mapped_locally(host, path).into_iter().next()?, "")),
         }
     }
 
@@ -161,14 +175,15 @@ impl Addresses {
             mappings.is_none_or(|own| own.values().any(|one| one.api == target.api))
         };
         let path = path.trim_matches('/');
-        match path.split_once('/') {
+        let targets = match path.split_once('/') {
             Some((api, stage)) => {
                 Vec::from_iter(self.target(api, stage).or_else(|| self.missing.target(api, stage)))
             }
             None => {
                 self.stages_named(path).chain(self.missing.named(path)).filter(is_of_host).collect()
             }
-        }
+        };
+        if targets.is_empty() { self.mapped_locally(host, path) } else { targets }
     }
 
     /// Where a client that asks at this host finds a stage: a path, or another host with a path. None if it has no address.
@@ -371,222 +386,4 @@ fn stage_name(segment: &str) -> &str {
 /// Splits a path before its first slash.
 fn first_segment(path: &str) -> (&str, &str) {
     path.split_at(path.find('/').unwrap_or(path.len()))
-}
-
-#[cfg(test)]
-mod tests {
-    use posthorn_types::connection_info::{ConnectionInfo, Endpoint, UserAgent};
-    use posthorn_types::ids::ConnectionId;
-    use proptest::prelude::*;
-
-    use super::*;
-
-    /// Maximum size of the data that every node stores for a connection of an unauthenticated client.
-    const STRANGER_BYTES_MAX: usize = 832;
-
-    proptest! {
-        #[test]
-        fn unauthenticated_clients_use_little_space_in_the_directory(
-            host in "([a-z.]{0,300}|\\[[0-9a-f:]{0,60}\\])(:[0-9]{0,9})?",
-            user_agent in "(\\PC{0,9}|[a-z]{0,9}){0,300}",
-        ) {
-            let endpoint = Endpoint {
-                domain_name: without_port(&host).into(),
-                host: host.as_str().into(),
-                api_id: "chat".into(),
-                stage: "prod".into(),
-            };
-            let info = ConnectionInfo {
-                endpoint: endpoint.into(),
-                source_ip: [1_u8; 16].into(),
-                user_agent: Some(user_agent.as_str().into()),
-                connection: ConnectionId::from_random([7; 16]),
-                connected_at_ms: 1_790_000_000_000,
-                api_key: None,
-                authorized: None,
-                signer: None,
-            };
-            let kept = info.user_agent.as_deref().unwrap_or_default();
-            prop_assert!(user_agent.starts_with(kept));
-            prop_assert!(kept == user_agent || kept.len() + 3 >= UserAgent::BYTES_MAX);
-            prop_assert!(!is_host(&host) || info.encode().len() <= STRANGER_BYTES_MAX);
-        }
-    }
-
-    #[test]
-    fn on_unknown_hosts_the_path_selects_the_stage() {
-        for (path, expected) in [
-            ("/dev", Some("chat dev ")),
-            ("/dev/", Some("chat dev /")),
-            ("/chat/prod", Some("chat prod ")),
-            ("/news/prod/", Some("news prod /")),
-            ("/dev/@connections/a%3D", Some("chat dev /@connections/a%3D")),
-            ("/chat/dev/@connections/a", Some("chat dev /@connections/a")),
-            ("/dev/more", Some("chat dev /more")),
-            ("/prod", None),
-            ("/news/dev", None),
-            ("/closed/only", None),
-            ("/only", None),
-            ("/", None),
-            ("//dev", None),
-            ("/DEV", None),
-            ("/%64ev", None),
-            ("/../dev", None),
-            ("dev", None),
-            ("", None),
-        ] {
-            for host in ["localhost:8080", "10.0.0.1", "[::1]:80", "[::1]", "unknown.example"] {
-                assert_eq!(resolve(host, path).as_deref(), expected, "{host}{path}");
-            }
-        }
-    }
-
-    #[test]
-    fn the_execute_api_host_selects_the_api() {
-        for (host, path, expected) in [
-            ("chat.execute-api.eu-west-1.amazonaws.com", "/prod", Some("chat prod ")),
-            ("CHAT.execute-api.EU-west-1.amazonaws.com:443", "/dev/", Some("chat dev /")),
-            ("news.execute-api.eu-west-1.amazonaws.com", "/prod/x", Some("news prod /x")),
-            ("news.execute-api.eu-west-1.amazonaws.com", "/dev", None),
-            ("news.execute-api.eu-west-1.amazonaws.com", "/chat/dev", None),
-            ("closed.execute-api.eu-west-1.amazonaws.com", "/only", None),
-            ("unknown.execute-api.eu-west-1.amazonaws.com", "/dev", None),
-            ("chat.execute-api.us-east-1.amazonaws.com", "/dev", Some("chat dev ")),
-        ] {
-            assert_eq!(resolve(host, path).as_deref(), expected, "{host}{path}");
-        }
-    }
-
-    #[test]
-    fn the_longest_matching_mapping_of_a_domain_wins() {
-        for (host, path, expected) in [
-            ("ws.example.com", "/", Some("chat prod /")),
-            ("WS.example.com.:8443", "/v1", Some("chat dev ")),
-            ("ws.example.com", "/v1/beta/", Some("closed only /")),
-            ("ws.example.com", "/v1/beta/@connections/a", Some("closed only /@connections/a")),
-            ("ws.example.com", "/v1/betas", Some("chat dev /betas")),
-            ("ws.example.com", "/v10", Some("chat prod /v10")),
-            ("a.example.org", "/news", Some("news prod ")),
-            ("a.example.org", "/", None),
-            ("a.example.org", "/chat/dev", None),
-            ("own.example.org", "/", Some("chat dev /")),
-            ("own.example.org", "/news", Some("chat dev /news")),
-            ("a.b.example.org", "/news", None),
-            ("example.org", "/news", None),
-        ] {
-            assert_eq!(resolve(host, path).as_deref(), expected, "{host}{path}");
-        }
-    }
-
-    #[test]
-    fn only_local_and_configured_hosts_are_own_hosts() {
-        for own in [
-            "localhost",
-            "LocalHost.:8081",
-            "app.localhost:3000",
-            "127.0.0.1:8081",
-            "192.0.2.1",
-            "[::1]:8081",
-            "[::1]",
-        ] {
-            assert!(is_local_host(own) && addresses().is_own_host(own), "{own}");
-        }
-        for configured in
-            ["ws.example.com:8081", "a.example.org", "chat.execute-api.eu-west-1.amazonaws.com"]
-        {
-            assert!(!is_local_host(configured), "{configured}");
-            assert!(addresses().is_own_host(configured), "{configured}");
-        }
-        for other in ["", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example", "1"] {
-            assert!(!is_local_host(other) && !addresses().is_own_host(other), "{other}");
-        }
-    }
-
-    #[test]
-    fn domain_names_and_mapping_keys_are_validated() {
-        for good in ["localhost", "a.b", "*.example.com", "A-1.example"] {
-            assert!(good.parse::<DomainName>().is_ok(), "{good}");
-        }
-        let long = "a.".repeat(127) + "a";
-        for bad in ["", "*", "a..b", "a.", ".a", "a.*.b", "**.a", "a b", "a:1", "ä.example", &long]
-        {
-            assert_eq!(bad.parse::<DomainName>(), Err(NotADomainName), "{bad}");
-        }
-        for good in ["", "v1", "a/b", "$-_.+!*'()"] {
-            assert!(good.parse::<MappingKey>().is_ok(), "{good}");
-        }
-        let long = "a".repeat(301);
-        for bad in ["/", "/a", "a/", "a//b", "@connections", "a%20", "ä", &long] {
-            assert_eq!(bad.parse::<MappingKey>(), Err(NotAMappingKey), "{bad}");
-        }
-    }
-
-    #[test]
-    fn the_schemes_default_port_is_omitted() {
-        for (host, plain, secure) in [
-            ("chat.example", "chat.example", "chat.example"),
-            ("chat.example:", "chat.example", "chat.example"),
-            ("chat.example:80", "chat.example", "chat.example:80"),
-            ("chat.example:443", "chat.example:443", "chat.example"),
-            ("[::1]:8443", "[::1]:8443", "[::1]:8443"),
-        ] {
-            assert_eq!(without_default_port(host, false), plain);
-            assert_eq!(without_default_port(host, true), secure);
-        }
-    }
-
-    #[test]
-    fn host_headers_are_validated() {
-        let long = [&"a.".repeat(126), "a"].concat();
-        let good = "localhost a_b:80 A-1.example.:65535 10.0.0.1: [::1]:80 [::1]".split(' ');
-        for good in good.chain([&*long]) {
-            assert!(is_host(good), "{good}");
-        }
-        let (longer, long_label) = (format!("{long}.a"), "a".repeat(64));
-        let bad =
-            " . :80 a..b a/b a@b a:x a:65536 a:80:80 ::1 [::1 [a] [::1]a ä.example *.a".split(' ');
-        for bad in bad.chain(["a b", &longer, &long_label]) {
-            assert!(!is_host(bad), "{bad}");
-        }
-    }
-
-    fn resolve(host: &str, path: &str) -> Option<String> {
-        let addresses = addresses();
-        let (Target { api, stage }, rest) = addresses.resolve(host, path)?;
-        Some(format!("{api} {stage} {rest}"))
-    }
-
-    fn addresses() -> Addresses {
-        let api = |stages: &[&str], is_disabled| ApiAddresses {
-            stages: stages.iter().map(|stage| Arc::from(*stage)).collect(),
-            is_execute_api_endpoint_disabled: is_disabled,
-        };
-        let apis = BTreeMap::from([
-            ("chat".into(), api(&["dev", "prod"], false)),
-            ("news".into(), api(&["prod"], false)),
-            ("closed".into(), api(&["only"], true)),
-        ]);
-        let mappings = |mappings: &[(&str, &str, &str)]| {
-            let mapping = |(key, api, stage): &(&str, &str, &str)| {
-                let target = Target { api: Arc::from(*api), stage: Arc::from(*stage) };
-                (key.parse().expect("valid mapping key"), target)
-            };
-            mappings.iter().map(mapping).collect::<BTreeMap<MappingKey, Target>>()
-        };
-        let domains = [
-            (
-                "ws.example.com",
-                mappings(&[
-                    ("", "chat", "prod"),
-                    ("v1", "chat", "dev"),
-                    ("v1/beta", "closed", "only"),
-                ]),
-            ),
-            ("*.example.org", mappings(&[("news", "news", "prod")])),
-            ("own.example.org", mappings(&[("", "chat", "dev")])),
-        ];
-        let domains =
-            domains.map(|(name, mappings)| (name.parse().expect("valid domain name"), mappings));
-        Addresses::new("eu-west-1", apis, domains.into())
-    }
 }

@@ -68,6 +68,7 @@ impl NodeConfigs<'_> {
             "fabric:\n  listen: \"{fabric}\"\n  advertise: \"{fabric}\"\n  \
                ca_file: ca.pem\n  cert_file: node-{id}.pem\n  key_file: node-{id}.key\n\
              edge:\n  listen: \"{edge}\"\n  insecure: true\n  connections_api: anyone\n  \
+               local_api_mappings: true\n  \
                tls: {{ cert_file: edge.pem, key_file: edge.key }}\n\
              api: {{ listen: \"{api}\", insecure: true, allow_anonymous: true }}\n\
              admin: {{ listen: \"{admin}\", allow_anonymous: true, console: true }}\n\

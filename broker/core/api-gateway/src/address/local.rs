@@ -1,0 +1,26 @@
+//! Applies the mappings of custom domain names at a developer's machine, which has no such name.
+
+use crate::address::{Addresses, Target, is_local_host};
+
+impl Addresses {
+    pub fn with_local_mappings(self, has_local_mappings: bool) -> Addresses {
+        Addresses { has_local_mappings, ..self }
+    }
+
+    /// The stages to which any domain name maps exactly this path, in the order of these names.
+    ///
+    /// Empty unless local mappings are on, and the host is local and has no mappings of its own.
+    pub(super) fn mapped_locally(&self, host: &str, path: &str) -> Vec<Target> {
+        let mut targets = Vec::new();
+        if !self.has_local_mappings || !is_local_host(host) || self.selects_api(host) {
+            return targets;
+        }
+        let path = format!("/{}", path.trim_matches('/'));
+        for (key, target) in self.domains.values().flatten() {
+            if matches!(key.rest_of(&path), Some("" | "/")) && !targets.contains(target) {
+                targets.push(target.clone());
+            }
+        }
+        targets
+    }
+}
