@@ -1,21 +1,22 @@
 //! The `posthorn dev` command that runs an imported application.
 //!
 //! Invariant: if the files name a handler, each function that an API invokes is in the command or in a warning, and so is
-//! each variable of a function in the command.
+//! each variable of a function in the command. The nodes and the functions get the same region, account and API IDs.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde_json::Value;
 
-use crate::Parameters;
+use crate::code_location::{CodeLocation, locate};
 use crate::functions::text_of;
 use crate::gaps::reason;
 use crate::lambda::Function;
-use crate::nesting::normalized;
+use crate::shell::{quoted, shortened};
+use crate::{Parameters, stand_ins};
 
 /// The default of `posthorn dev`.
 const BASE_PORT: &str = "8080";
@@ -29,8 +30,8 @@ const PLACE_WORDS: [&str; 6] =
 #[derive(Debug, Default)]
 pub struct Application {
     pub(super) functions: Vec<Function>,
-    /// The IDs by which the files refer to their WebSocket APIs.
-    pub(super) api_ids: Vec<String>,
+    /// The IDs of the WebSocket APIs in the definition, by the IDs that the files use for them.
+    pub(super) api_keys: BTreeMap<String, String>,
     pub(super) given: Parameters,
 }
 
@@ -38,11 +39,20 @@ pub struct Application {
 pub struct DevCommand<'a> {
     application: &'a Application,
     definition: &'a Value,
-    /// The value of `--function` and the variables, by the function's name.
-    functions: BTreeMap<&'a str, (String, BTreeSet<String>)>,
+    /// The functions that can run, by name.
+    functions: BTreeMap<&'a str, FunctionOptions>,
     /// The names of the affected functions, by the warning's text.
     warnings: BTreeMap<String, Vec<&'a str>>,
     has_own_address: bool,
+}
+
+/// The values of one function's options, without its name.
+struct FunctionOptions {
+    /// `FOLDER:HANDLER`
+    code: String,
+    /// Each is `KEY=VALUE`.
+    variables: BTreeSet<String>,
+    layers: Vec<String>,
 }
 
 impl<'a> DevCommand<'a> {
@@ -58,14 +68,20 @@ impl<'a> DevCommand<'a> {
             warnings: BTreeMap::new(),
             has_own_address: false,
         };
-        if application.functions.iter().all(|function| function.handler.is_empty()) {
+        let names_code = |function: &Function| {
+            !function.handler.is_empty() || function.runtime.starts_with("provided")
+        };
+        if !application.functions.iter().any(names_code) {
             return command;
         }
         for name in invoked_by(definition) {
             let function = application.functions.iter().find(|function| function.name == name);
-            let function = function.ok_or_else(|| "the files do not define it".to_owned());
-            match function.and_then(|own| Ok((own, application.folder_of(own, is_file)?))) {
-                Ok((function, folder)) => command.add(function, &folder),
+            let Some(function) = function else {
+                command.warn(name, "cannot run locally: the files do not define it".to_owned());
+                continue;
+            };
+            match locate(function, &application.given, is_file) {
+                Ok(location) => command.add(function, location),
                 Err(why) => command.warn(name, format!("cannot run locally: {why}")),
             }
         }
@@ -78,31 +94,58 @@ impl<'a> DevCommand<'a> {
 
     /// The command for a POSIX shell. None if no function can run.
     pub fn text(&self, api_file: &Path) -> Option<String> {
-        let variables = self.functions.values().map(|(_, variables)| variables.clone());
+        let variables = self.functions.values().map(|function| function.variables.clone());
         let common = variables.reduce(|common, own| &common & &own)?;
         let option = |name: &str, value: &str| format!("--{name} {}", quoted(value));
         let mut lines = vec![format!("posthorn dev {}", option("api-file", &shortened(api_file)))];
         lines.extend(self.has_own_address.then(|| option("base-port", BASE_PORT)));
-        let region = self.application.given.get("AWS::Region");
-        lines.extend(region.map(|region| option("env", &format!("AWS_REGION={region}"))));
+        if let Some(region) = self.part_of_arns("AWS::Region", 3, stand_ins::REGION) {
+            lines.push(option("region", region));
+        }
+        if let Some(account_id) = self.part_of_arns("AWS::AccountId", 4, stand_ins::ACCOUNT_ID) {
+            lines.push(option("account-id", account_id));
+        }
         lines.extend(common.iter().map(|variable| option("env", variable)));
-        for (name, (code, variables)) in &self.functions {
+        for (name, FunctionOptions { code, variables, layers }) in &self.functions {
             lines.push(option("function", &format!("{name}={code}")));
+            lines.extend(layers.iter().map(|layer| option("layer", &format!("{name}={layer}"))));
             let own = variables.difference(&common);
             lines.extend(own.map(|own| option("function-env", &format!("{name}:{own}"))));
         }
         Some(lines.join(" \\\n  "))
     }
 
-    fn add(&mut self, function: &'a Function, folder: &Path) {
+    /// The region or the account: the value of this parameter, the field with this index in the
+    /// functions' ARNs, or the stand-in if a variable contains it.
+    fn part_of_arns(&self, parameter: &str, index: usize, stand_in: &'a str) -> Option<&'a str> {
+        if let Some(value) = self.application.given.get(parameter) {
+            return Some(value);
+        }
+        for function in &self.application.functions {
+            if self.functions.contains_key(&*function.name)
+                && let Some(value) = function.arn.split(':').nth(index)
+            {
+                return Some(value);
+            }
+        }
+        let mut variables = self.functions.values().flat_map(|function| &function.variables);
+        variables.any(|variable| variable.contains(stand_in)).then_some(stand_in)
+    }
+
+    fn add(&mut self, function: &'a Function, location: CodeLocation) {
         let name = &*function.name;
-        if function.has_layers {
-            self.warn(name, "runs locally without its layers: install their packages".to_owned());
+        for step in location.steps {
+            self.warn(name, step);
+        }
+        if function.layers.contains(&None) {
+            let text = "runs locally without the layers that the files do not contain: install \
+                        their packages, or add --layer FUNCTION=FOLDER";
+            self.warn(name, text.to_owned());
         }
         if let Some(why) = reason(&function.variables).filter(|_| function.variables.is_string()) {
             self.warn(name, format!("runs locally without its variables: {why}"));
         }
-        let mut variables = BTreeSet::new();
+        let mut variables = BTreeSet::from_iter(location.variables);
         for (key, value) in function.variables.as_object().into_iter().flatten() {
             if let Some(why) = reason_to_omit(key, value) {
                 let text = format!("needs --env {key}=VALUE to run locally, because {why}");
@@ -110,7 +153,7 @@ impl<'a> DevCommand<'a> {
                 continue;
             }
             let value = text_of(value);
-            if self.application.api_ids.contains(&value) {
+            if self.application.api_keys.contains_key(&value) {
                 let text = format!(
                     "{key} is the API's ID. If the function builds its endpoint from it, its posts go \
                      to AWS, except under `posthorn dev --aws-endpoint`: use the event's `domainName` instead"
@@ -119,10 +162,28 @@ impl<'a> DevCommand<'a> {
             }
             let local = self.local_address(&value);
             self.has_own_address |= local.is_some();
-            variables.insert(format!("{key}={}", local.unwrap_or(value)));
+            let value = local.unwrap_or_else(|| self.with_local_api_id(&value));
+            variables.insert(format!("{key}={value}"));
         }
-        let code = format!("{}:{}", shortened(folder), function.handler);
-        self.functions.insert(name, (code, variables));
+        let code = format!("{}:{}", shortened(&location.folder), location.handler);
+        let layers = function.layers.iter().flatten().map(|layer| shortened(layer)).collect();
+        self.functions.insert(name, FunctionOptions { code, variables, layers });
+    }
+
+    /// Replaces an API's ID by the one that nodes use, if the value is that ID or an ARN of the API.
+    fn with_local_api_id(&self, value: &str) -> String {
+        let mut fields: Vec<_> = value.splitn(6, ':').collect();
+        let resource = match fields[..] {
+            [id] if !id.contains('/') => id,
+            ["arn", _, "execute-api", _, _, resource] => resource,
+            _ => return value.to_owned(),
+        };
+        let (id, rest) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
+        let Some(key) = self.application.api_keys.get(id) else { return value.to_owned() };
+        let resource = format!("{key}{rest}");
+        fields.pop();
+        fields.push(&resource);
+        fields.join(":")
     }
 
     fn warn(&mut self, function: &'a str, text: String) {
@@ -135,7 +196,7 @@ impl<'a> DevCommand<'a> {
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let origin = format!("{scheme}127.0.0.1:{BASE_PORT}");
         if let Some((id, _)) = host.split_once(".execute-api.") {
-            return self.application.api_ids.iter().any(|own| own == id).then(|| origin + path);
+            return self.application.api_keys.contains_key(id).then(|| origin + path);
         }
         let mappings = self.definition["domain_names"][host]["api_mappings"].as_array()?;
         let mapped = mappings.iter().find_map(|mapping| {
@@ -148,50 +209,6 @@ impl<'a> DevCommand<'a> {
         });
         // A function appends the stage to a bare host.
         Some(origin + mapped.as_deref().filter(|_| value != host).unwrap_or(path))
-    }
-}
-
-impl Application {
-    /// The folder with a function's code, or the reason why it cannot run.
-    fn folder_of(
-        &self,
-        function: &Function,
-        is_file: &dyn Fn(&Path) -> bool,
-    ) -> Result<PathBuf, String> {
-        let Function { name, handler, runtime, .. } = function;
-        if let Some(why) = reason(&format!("{handler}{runtime}").into()) {
-            return Err(why.to_owned());
-        }
-        let module = handler.rsplit_once('.').map_or("", |(module, _)| module);
-        let (module, endings) = if runtime.starts_with("nodejs") {
-            (module.to_owned(), &[".js", ".mjs", ".cjs", "/index.js"][..])
-        } else if runtime.starts_with("python") {
-            (module.trim_start_matches("./").replace('.', "/"), &[".py", "/__init__.py"][..])
-        } else {
-            return Err(format!("its runtime `{runtime}` is neither Node.js nor Python"));
-        };
-        let given = self.given.get(&format!("{name}.Code")).or(self.given.get("*.Code"));
-        let folders = match given {
-            Some(folder) => vec![folder.into()],
-            None if function.is_inline => Vec::new(),
-            None => function.folders.clone(),
-        };
-        let find = |endings: &[&str]| {
-            let has = |folder: &Path, ending| is_file(&folder.join(format!("{module}{ending}")));
-            folders.iter().find(|folder| endings.iter().any(|ending| has(folder, ending)))
-        };
-        let remedy = if let Some(folder) = find(endings) {
-            return Ok(folder.clone());
-        } else if find(&[".ts", ".mts", ".cts"]).is_some() {
-            "it is written in TypeScript. Compile it"
-        } else if function.is_inline {
-            "its code is inside the template. Save it as the handler's file"
-        } else {
-            "the handler's file was not found. Find or build it"
-        };
-        Err(format!(
-            "{remedy}, and add --parameter 'FUNCTION.Code=FOLDER', or '*.Code=FOLDER' for all"
-        ))
     }
 }
 
@@ -231,18 +248,4 @@ fn reason_to_omit<'v>(key: &str, value: &'v Value) -> Option<&'v str> {
     } else {
         text.contains(char::is_control).then_some("it has a line break or a control character")
     }
-}
-
-/// Relative to the current folder, if the path is inside it.
-fn shortened(path: &Path) -> String {
-    let path = normalized(path);
-    let inner = path.strip_prefix(normalized(Path::new("."))).unwrap_or(&path);
-    if inner.as_os_str().is_empty() { ".".to_owned() } else { inner.display().to_string() }
-}
-
-fn quoted(word: &str) -> String {
-    if word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_./:=,+@".contains(letter)) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }

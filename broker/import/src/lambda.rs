@@ -6,18 +6,34 @@ use serde_json::Value;
 
 use crate::Document;
 use crate::functions::{Functions, text_of};
-use crate::gaps::{SECRET, gap};
+use crate::gaps::{SECRET, gap, reason};
 use crate::pulumi::without_marks;
+
+/// The folders in which projects of the Serverless Framework keep an archive, relative to the
+/// template. The template has only the archive's name.
+const ARTIFACT_FOLDERS: [&str; 8] = [
+    ".",
+    "..",
+    "../target",
+    "../build/distributions",
+    "../build/libs",
+    "../build",
+    "../bin",
+    "../dist",
+];
 
 #[derive(Debug, Default)]
 pub(super) struct Function {
     pub(super) name: String,
     pub(super) handler: String,
     pub(super) runtime: String,
-    /// The places at which its tool keeps the code. The first one with the handler's file counts.
-    pub(super) folders: Vec<PathBuf>,
+    /// Empty unless the files are the state of a deployed function.
+    pub(super) arn: String,
+    /// The folders and archives in which its tool may keep the code, with the most likely first.
+    pub(super) places: Vec<PathBuf>,
     pub(super) is_inline: bool,
-    pub(super) has_layers: bool,
+    /// The place of each layer's content. `None` if the files do not have it.
+    pub(super) layers: Vec<Option<PathBuf>>,
     /// An object, or a gap if even the names are unknown.
     pub(super) variables: Value,
 }
@@ -33,31 +49,55 @@ pub(super) fn of_stack(stack: Functions<'_>, template: &Document) -> Vec<Functio
         let property = |name: &str| stack.compute(&written["Properties"][name]);
         let environment = property("Environment");
         let code = property("Code");
-        let folders = folders_of(written, &code, &property("CodeUri"));
+        let runtime = text_of(&property("Runtime"));
+        let places = places_of(written, &code, &property("CodeUri"), &runtime);
         functions.push(Function {
             name: text_of(&stack.function_name(id)),
             handler: text_of(&property("Handler")),
-            runtime: text_of(&property("Runtime")),
-            folders: folders.iter().map(|folder| template.folder.join(folder)).collect(),
+            runtime,
+            arn: String::new(),
+            places: places.iter().map(|place| template.folder.join(place)).collect(),
             is_inline: !code["ZipFile"].is_null() || !property("InlineCode").is_null(),
-            has_layers: !property("Layers")[0].is_null(),
+            layers: layers_of(stack, template, &written["Properties"]["Layers"]),
             variables: environment.get("Variables").unwrap_or(&environment).clone(),
         });
     }
     functions
 }
 
-/// The paths are relative to the template.
-fn folders_of(written: &Value, code: &Value, code_uri: &Value) -> Vec<String> {
+/// The place of each layer in a function's property `Layers`, as it is written.
+fn layers_of(stack: Functions<'_>, template: &Document, written: &Value) -> Vec<Option<PathBuf>> {
+    let Some(references) = written.as_array() else {
+        // A function such as `Fn::If` chooses the list.
+        let count = stack.compute(written).as_array().map_or(0, Vec::len);
+        return vec![None; count];
+    };
+    let mut layers = Vec::new();
+    for reference in references.iter().filter(|reference| !stack.compute(reference).is_null()) {
+        let layer = &template.content["Resources"][text_of(&reference["Ref"])];
+        let content = stack.compute(&layer["Properties"]["Content"]);
+        let content_uri = stack.compute(&layer["Properties"]["ContentUri"]);
+        if content.is_null() && content_uri.is_null() {
+            layers.push(None);
+            continue;
+        }
+        let places = places_of(layer, &content, &content_uri, "");
+        layers.push(places.first().map(|place| template.folder.join(place)));
+    }
+    layers
+}
+
+/// The paths are relative to the template. A layer has no `runtime`.
+fn places_of(written: &Value, code: &Value, code_uri: &Value, runtime: &str) -> Vec<String> {
     let key = code["S3Key"].as_str().unwrap_or_default();
     if let Some(asset) = written["Metadata"]["aws:asset:path"].as_str() {
         // The output of `cdk synth` may have been saved beside `cdk.out`.
         vec![asset.to_owned(), format!("cdk.out/{asset}")]
     } else if let Some(folder) = code_uri.as_str().or(code.as_str()) {
-        vec![folder.to_owned()]
+        let is_local = !folder.starts_with("s3://") && reason(&folder.into()).is_none();
+        if is_local { vec![folder.to_owned()] } else { Vec::new() }
     } else if key.starts_with("serverless/") {
-        // The Serverless Framework writes the template to `.serverless`, and its bundles below that.
-        ["..", ".", "build"].map(str::to_owned).into()
+        places_of_serverless(key, runtime)
     } else if let Some(hash) = key.strip_suffix(".zip") {
         // Without its command line, the CDK writes no metadata.
         vec![format!("asset.{hash}")]
@@ -66,31 +106,63 @@ fn folders_of(written: &Value, code: &Value, code_uri: &Value) -> Vec<String> {
     }
 }
 
+/// The Serverless Framework writes the template to `.serverless`, and its bundles below that.
+fn places_of_serverless(key: &str, runtime: &str) -> Vec<String> {
+    let mut places = Vec::new();
+    // With other runtimes, only the archive tells one function's code from that of another.
+    if ["nodejs", "python", "go"].iter().any(|prefix| runtime.starts_with(prefix)) {
+        places.extend(["..", ".", "build"].map(str::to_owned));
+    }
+    let archive = key.rsplit('/').next().unwrap_or(key);
+    places.extend(ARTIFACT_FOLDERS.map(|folder| format!("{folder}/{archive}")));
+    places
+}
+
 /// `values` is the part of the document with the resources.
 pub(super) fn of_terraform(document: &Document, values: &Value) -> Vec<Function> {
     let resources = resources_in(values);
     // A plan has the data sources that it has already read in the prior state.
     let prior = resources_in(&document.content["prior_state"]["values"]);
     let archives = resources.iter().chain(&prior).filter(|one| one["type"] == "archive_file");
+    let archives: Vec<_> = archives.map(|archive| &archive["values"]).collect();
     let function = |shown: &&Value| {
         let values = &shown["values"];
-        let is_own = |archive: &&Value| {
-            [("output_path", "filename"), ("output_base64sha256", "source_code_hash")]
-                .iter()
-                .any(|(its, own)| archive[its].is_string() && archive[its] == values[own])
-        };
-        let archive = archives.clone().map(|one| &one["values"]).find(is_own);
-        let source = archive.and_then(|archive| {
-            let path = |name: &str| archive[name].as_str().filter(|text| !text.is_empty());
-            path("source_dir").map(Path::new).or_else(|| Path::new(path("source_file")?).parent())
-        });
+        let mut layers = Vec::new();
+        for arn in values["layers"].as_array().into_iter().flatten() {
+            let layer = resources.iter().find(|resource| {
+                resource["type"] == "aws_lambda_layer_version" && resource["values"]["arn"] == *arn
+            });
+            let sources = layer.map(|layer| sources_of_terraform(&layer["values"], &archives));
+            layers.push(sources.and_then(|sources| Some(document.folder.join(sources.first()?))));
+        }
         Function {
             name: text_of(&values["function_name"]),
+            arn: text_of(&values["arn"]),
+            layers,
             variables: variables_of_terraform(&document.content, shown),
-            ..of_provider(values, source, document)
+            ..of_provider(values, &sources_of_terraform(values, &archives), document)
         }
     };
     resources.iter().filter(|one| one["type"] == "aws_lambda_function").map(function).collect()
+}
+
+/// The folder from which Terraform builds the archive of a function or a layer, and that archive.
+fn sources_of_terraform<'v>(values: &'v Value, archives: &[&'v Value]) -> Vec<&'v Path> {
+    let path = |values: &'v Value, name: &str| {
+        values[name].as_str().filter(|text| !text.is_empty()).map(Path::new)
+    };
+    let archive = archives.iter().find(|archive| {
+        [("output_path", "filename"), ("output_base64sha256", "source_code_hash")]
+            .iter()
+            .any(|(output, input)| archive[output].is_string() && archive[output] == values[input])
+    });
+    let mut sources = Vec::new();
+    if let Some(archive) = archive {
+        sources
+            .extend(path(archive, "source_dir").or_else(|| path(archive, "source_file")?.parent()));
+    }
+    sources.extend(path(values, "filename"));
+    sources
 }
 
 fn resources_in(values: &Value) -> Vec<&Value> {
@@ -132,27 +204,39 @@ fn variables_of_terraform(document: &Value, shown: &Value) -> Value {
 pub(super) fn of_pulumi(document: &Document, exported: &[Value]) -> Vec<Function> {
     let function = |one: &Value| {
         let inputs = &one["inputs"];
-        let code = &inputs["code"];
-        let source = code["path"].as_str().or(code["assets"]["."]["path"].as_str());
+        let mut layers = Vec::new();
+        for arn in inputs["layers"].as_array().into_iter().flatten() {
+            let layer = exported.iter().find(|resource| resource["outputs"]["arn"] == *arn);
+            let source = layer.and_then(|layer| source_of_pulumi(&layer["inputs"]));
+            layers.push(source.map(|source| document.folder.join(source)));
+        }
         let environment = without_marks(&inputs["environment"], |_| gap(SECRET));
         Function {
             name: text_of(one["outputs"].get("name").unwrap_or(&inputs["name"])),
+            arn: text_of(&one["outputs"]["arn"]),
+            layers,
             variables: environment.get("variables").unwrap_or(&environment).clone(),
-            ..of_provider(inputs, source.map(Path::new), document)
+            ..of_provider(inputs, source_of_pulumi(inputs).as_slice(), document)
         }
     };
     let functions = exported.iter().filter(|one| one["type"] == "aws:lambda/function:Function");
     functions.filter(|one| one["delete"] != true).map(function).collect()
 }
 
+/// The folder or the archive with the code of a function or a layer.
+fn source_of_pulumi(inputs: &Value) -> Option<&Path> {
+    let code = &inputs["code"];
+    code["path"].as_str().or(code["assets"]["."]["path"].as_str()).map(Path::new)
+}
+
 /// The properties that Terraform and Pulumi share. Their paths are relative to the folder in which they ran.
-fn of_provider(values: &Value, source: Option<&Path>, document: &Document) -> Function {
-    let folders = source.map(|source| [document.folder.join(source), source.to_owned()]);
+fn of_provider(values: &Value, sources: &[&Path], document: &Document) -> Function {
+    let places =
+        sources.iter().flat_map(|source| [document.folder.join(source), source.to_path_buf()]);
     Function {
         handler: text_of(&values["handler"]),
         runtime: text_of(&values["runtime"]),
-        folders: folders.into_iter().flatten().collect(),
-        has_layers: !values["layers"][0].is_null(),
+        places: places.collect(),
         ..Function::default()
     }
 }

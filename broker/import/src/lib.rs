@@ -7,6 +7,7 @@
 
 mod api_ids;
 mod cloudformation;
+mod code_location;
 mod definition;
 mod dev_command;
 mod functions;
@@ -18,6 +19,7 @@ mod omissions;
 mod pulumi;
 mod references;
 mod serverless;
+mod shell;
 mod stand_ins;
 mod template_parser;
 mod terraform;
@@ -32,6 +34,7 @@ use std::path::{Path, PathBuf};
 use posthorn_base::text_file;
 use serde_json::{Map, Value};
 
+pub use crate::code_location::{JAVA_CLIENT_VERSION, java_client_command};
 pub use crate::dev_command::{Application, DevCommand};
 use crate::omissions::OmittedConnect;
 use crate::template_parser::Parsed;
@@ -240,7 +243,7 @@ pub fn convert(files: &[File]) -> Result<Converted, ImportError> {
     let websocket_apis = resources.iter().filter(|one| api_ids::is_websocket_api(one));
     let application = Application {
         functions,
-        api_ids: websocket_apis.map(|api| api.id.clone()).collect(),
+        api_keys: websocket_apis.map(|api| (api.id.clone(), api.key.clone())).collect(),
         given: files.iter().flat_map(|file| file.given.clone()).collect(),
     };
     definition::convert(&resources, application, notes)

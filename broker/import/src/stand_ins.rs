@@ -3,15 +3,19 @@
 
 use crate::functions::{Functions, NAMES, text_of};
 
+/// The default of `posthorn dev` and of emulators.
+pub(super) const REGION: &str = "us-east-1";
+/// The account that the emulator moto uses.
+pub(super) const ACCOUNT_ID: &str = "123456789012";
+
 pub(super) fn of(stack: Functions<'_>, reference: &str) -> Option<String> {
     let (id, attribute) = reference.split_once('.').unwrap_or((reference, ""));
     let kind = stack.own.template["Resources"][id]["Type"].as_str().unwrap_or(reference);
     let name = |property| stack.property(id, property).map_or(id.to_owned(), |own| text_of(&own));
     let value = |reference| text_of(&stack.reference(reference));
     Some(match (kind, attribute) {
-        // The defaults of `posthorn dev` and of emulators.
-        ("AWS::Region", "") => "us-east-1".to_owned(),
-        ("AWS::AccountId", "") => "123456789012".to_owned(),
+        ("AWS::Region", "") => REGION.to_owned(),
+        ("AWS::AccountId", "") => ACCOUNT_ID.to_owned(),
         ("AWS::StackName", "") => "local".to_owned(),
         ("AWS::ApiGatewayV2::Api", "ApiEndpoint") => {
             format!("wss://{}.execute-api.{}.amazonaws.com", value(id), value("AWS::Region"))

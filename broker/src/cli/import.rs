@@ -62,7 +62,7 @@ fn read_all(arguments: &ImportArguments) -> Result<Vec<File>, String> {
             Some(stack) => read(stack)
                 .and_then(|text| parameters_of_stack(&text))
                 .map_err(|error| format!("{}: {error}", stack.display()))?,
-            None => Parameters::new(),
+            None => parameters_of_serverless(file),
         };
         given.extend(parameters.iter().cloned());
         given.extend(parameters.iter().filter_map(|(key, value)| {
@@ -72,6 +72,18 @@ fn read_all(arguments: &ImportArguments) -> Result<Vec<File>, String> {
         Ok(File { name, text, given })
     };
     files.iter().enumerate().map(read_one).collect()
+}
+
+/// The region that the Serverless Framework has saved beside its template, which lacks it.
+fn parameters_of_serverless(template: &Path) -> Parameters {
+    let mut parameters = Parameters::new();
+    if let Ok(text) = read(&template.with_file_name("serverless-state.json"))
+        && let Ok(state) = serde_json::from_str::<Value>(&text)
+        && let Some(region) = state["service"]["provider"]["region"].as_str()
+    {
+        parameters.insert("AWS::Region".to_owned(), region.to_owned());
+    }
+    parameters
 }
 
 /// A misspelt parameter would leave the template's default in use.

@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::nesting::normalized;
 use crate::{File, convert};
 
 /// An API that invokes the function `Send`, without the function.
@@ -96,7 +97,8 @@ Globals:
     );
     let given = [("AWS::Region", "eu-west-1"), ("AWS::AccountId", "123456789012")];
     let expected = [
-        "--env AWS_REGION=eu-west-1",
+        "--region eu-west-1",
+        "--account-id 123456789012",
         r"--env 'ROOM=it'\''s $HOME'",
         SEND,
         "--function-env Send:LEVEL=2",
@@ -114,14 +116,14 @@ fn resources_get_their_stated_names_or_their_logical_ids() {
   Users: { Type: AWS::DynamoDB::Table, Properties: { TableName: !Sub '${AWS::StackName}-users' } }
   Jobs: { Type: AWS::SQS::Queue, Properties: { QueueName: jobs } }
   News: { Type: AWS::SNS::Topic }";
-    for (value, expected) in [
-        ("!Ref Rooms", "Rooms"),
-        ("!Ref Users", "local-users"),
-        ("!GetAtt Jobs.QueueUrl", "jobs"),
-        ("!Ref News", "arn:aws:sns:us-east-1:123456789012:News"),
-    ] {
+    for (value, expected) in
+        [("!Ref Rooms", "Rooms"), ("!Ref Users", "local-users"), ("!GetAtt Jobs.QueueUrl", "jobs")]
+    {
         assert_eq!(variable("A", value, more), format!("--env A={expected}"));
     }
+    let topic = "--env A=arn:aws:sns:us-east-1:123456789012:News";
+    let expected = format!("--region us-east-1 --account-id 123456789012 {topic}");
+    assert_eq!(variable("A", "!Ref News", more), expected);
 }
 
 #[test]
@@ -177,7 +179,9 @@ fn a_function_that_cannot_run_is_named_with_the_remedy() {
         format!("{API}  Send: {{ Type: AWS::Serverless::Function, Properties: {properties} }}")
     };
     for (properties, why) in [
-        ("Runtime: java21", "its runtime `java21` is neither"),
+        ("Runtime: dotnet8", "`posthorn dev` has no runtime for dotnet8"),
+        ("Runtime: java21", ". has no compiled handler. Run `sam build`"),
+        ("Runtime: go1.x, CodeUri: 's3://a/b'", "the files do not say where its code is"),
         ("Runtime: nodejs22.x", "it is written in TypeScript"),
         ("Runtime: python3.13, InlineCode: pass", "its code is inside the template"),
         ("Runtime: nodejs22.x, CodeUri: 's3://a/b'", "the handler's file was not found"),
@@ -195,6 +199,116 @@ fn a_function_that_cannot_run_is_named_with_the_remedy() {
         let printed = import("template.yaml", &template, SCRIPT, &[(name, "app/src")]);
         assert_eq!(printed.options, [SEND]);
     }
+}
+
+/// Imports `Send` with these properties. `more` continues the section `Resources`.
+fn with_properties(properties: &str, more: &str, code: &str) -> Printed {
+    let function = format!("{{ Type: AWS::Serverless::Function, Properties: {{ {properties} }} }}");
+    import("template.yaml", &format!("{API}  Send: {function}\n{more}"), code, &[])
+}
+
+#[test]
+fn an_executable_is_in_the_command_even_before_it_is_built() {
+    let go = "Runtime: go1.x, CodeUri: send, Handler: main";
+    for (properties, code, options, step) in [
+        (go, "send/main", "--function Send=send:main", ""),
+        (go, "send/main.go", "--function Send=send:main", "go build -C send -o main"),
+        (go, "", "--function Send=send:main", "go build -o send/main ./PACKAGE"),
+        ("Runtime: provided.al2, CodeUri: a.zip", "a.zip", "--function Send=a.zip:bootstrap", ""),
+        (
+            "Runtime: provided.al2023, CodeUri: send, Handler: chat.send",
+            "send/bootstrap",
+            "--env _HANDLER=chat.send --function Send=send:bootstrap",
+            "",
+        ),
+    ] {
+        let printed = with_properties(properties, "", code);
+        assert_eq!(printed.options.join(" "), options);
+        assert_eq!(printed.warnings.len(), usize::from(!step.is_empty()), "{printed:?}");
+        assert!(printed.warnings.concat().ends_with(step), "{printed:?}");
+    }
+}
+
+#[test]
+fn a_java_function_runs_from_an_archive_or_from_its_classes() {
+    for (place, code, options, step) in [
+        ("app.jar", "app.jar", "--function Send=app.jar", None),
+        ("app.jar", "", "--function Send=app.jar", Some("build app.jar first")),
+        ("built", "built/chat/Send.class", "--function Send=built", None),
+        (
+            "send",
+            "send/pom.xml",
+            "--env 'CLASSPATH=send/target/dependency/*' --function Send=send/target/classes",
+            Some("mvn -f send/pom.xml compile dependency:copy-dependencies"),
+        ),
+    ] {
+        let properties = format!("Runtime: java21, CodeUri: {place}, Handler: 'chat.Send::run'");
+        let printed = with_properties(&properties, "", code);
+        assert_eq!(printed.options.join(" "), format!("{options}:chat.Send::run"));
+        assert!(printed.warnings[0].ends_with(&crate::java_client_command()), "{printed:?}");
+        assert_eq!(printed.warnings.len(), 1 + usize::from(step.is_some()), "{printed:?}");
+        assert!(printed.warnings.concat().contains(step.unwrap_or_default()), "{printed:?}");
+    }
+}
+
+#[test]
+fn the_archive_of_the_serverless_framework_replaces_code_that_cannot_run() {
+    for (runtime, archive, handler) in [
+        ("nodejs22.x", ".serverless/chat.zip", "src/send.main"),
+        ("java21", "target/chat.zip", "src/send.main"),
+        ("provided.al2023", "bin/chat.zip", "bootstrap"),
+    ] {
+        let properties = format!(
+            "{{ Runtime: {runtime}, Handler: src/send.main, Code: {{ S3Key: serverless/1/chat.zip }} }}"
+        );
+        let template =
+            format!("{API}  Send: {{ Type: AWS::Lambda::Function, Properties: {properties} }}");
+        let printed = import(".serverless/stack.json", &template, archive, &[]);
+        let expected = format!("--function Send={archive}:{handler}");
+        assert_eq!(printed.options.last(), Some(&expected), "{printed:?}");
+    }
+}
+
+#[test]
+fn local_layers_are_in_the_command_and_others_in_a_warning() {
+    let more =
+        "  Shared: { Type: AWS::Serverless::LayerVersion, Properties: { ContentUri: common } }
+  Asset:
+    Type: AWS::Lambda::LayerVersion
+    Properties: { Content: { S3Key: 9c.zip } }
+    Metadata: { 'aws:asset:path': asset.9c }";
+    for (layers, options, warnings) in [
+        ("!Ref Shared, !Ref Asset", &["--layer Send=common", "--layer Send=asset.9c"][..], 0),
+        ("'arn:aws:lambda:us-east-1:123456789012:layer:tools:3'", &[], 1),
+        ("!Ref AWS::NoValue", &[], 0),
+    ] {
+        let properties = format!("Runtime: python3.13, Handler: app.send, Layers: [{layers}]");
+        let printed = with_properties(&properties, more, "app.py");
+        assert_eq!(printed.options[1..], *options);
+        assert_eq!(printed.warnings.len(), warnings, "{printed:?}");
+    }
+}
+
+#[test]
+fn a_state_of_terraform_gives_nodes_and_functions_the_same_arns() {
+    let variables =
+        json!({ "ID": "x1", "POLICY": "arn:aws:execute-api:eu-west-1:210987654321:x1/*" });
+    let mut resources = terraform_resources(&json!({ "variables": variables }));
+    resources[0]["values"]["arn"] = json!("arn:aws:lambda:eu-west-1:210987654321:function:Send");
+    resources[0]["values"]["layers"] = json!(["arn:layer"]);
+    let layer = json!({ "arn": "arn:layer", "filename": "layer.zip" });
+    resources.extend([archive(), of_terraform("aws_lambda_layer_version", &layer)]);
+    let state = json!({ "values": { "root_module": { "resources": resources } } });
+    let printed = import("app/state.json", &state.to_string(), SCRIPT, &[]);
+    let expected = [
+        "--region eu-west-1",
+        "--account-id 210987654321",
+        "--env ID=a",
+        "--env 'POLICY=arn:aws:execute-api:eu-west-1:210987654321:a/*'",
+        SEND,
+        "--layer Send=app/layer.zip",
+    ];
+    assert_eq!(printed.options, expected);
 }
 
 fn of_terraform(kind: &str, values: &Value) -> Value {

@@ -270,6 +270,20 @@ fn an_api_in_two_stacks_keeps_its_one_way_route() {
     assert!(notes.starts_with(&expected) && notes.lines().count() == 1, "{notes}");
 }
 
+#[test]
+fn the_command_for_the_serverless_framework_has_its_region() {
+    let folder = TempDir::with_prefix("posthorn-").unwrap();
+    let template = folder.path().join("stack.json");
+    std::fs::copy(fixture("serverless.json"), &template).unwrap();
+    let state = json!({ "service": { "provider": { "region": "eu-west-2" } } });
+    std::fs::write(folder.path().join("serverless-state.json"), state.to_string()).unwrap();
+    let archive = folder.path().join("code.zip");
+    std::fs::write(&archive, "").unwrap();
+    let code = format!("--parameter=*.Code={}", archive.display());
+    let notes = text(&posthorn(&["import", template.to_str().unwrap(), &code]).stderr);
+    assert!(notes.contains("\n  --region eu-west-2 \\\n"), "{notes}");
+}
+
 /// Converts a file, and checks the result with `posthorn check`. Returns the result and the notes.
 fn import(file: &str, parameters: &[&str]) -> (Value, Vec<String>) {
     let file = fixture(file);

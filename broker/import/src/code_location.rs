@@ -1,0 +1,196 @@
+//! Finds the code of a function for `posthorn dev`, and says what must be built first.
+
+use std::path::{Path, PathBuf};
+
+use crate::Parameters;
+use crate::gaps::reason;
+use crate::lambda::Function;
+use crate::shell::{quoted, shortened};
+
+/// The version of AWS's runtime interface client for Java that `posthorn dev` looks for.
+pub const JAVA_CLIENT_VERSION: &str = "2.10.1";
+/// The executable of Lambda's `provided` runtimes.
+const BOOTSTRAP: &str = "bootstrap";
+const NAME_THE_CODE: &str = "add --parameter 'FUNCTION.Code=FOLDER', or '*.Code=FOLDER' for all";
+
+/// How `posthorn dev` runs a function.
+#[derive(Default)]
+pub(super) struct CodeLocation {
+    /// `FOLDER` of `--function`: a folder or an archive.
+    pub(super) folder: PathBuf,
+    /// `HANDLER` of `--function`.
+    pub(super) handler: String,
+    /// Variables that the runtime needs, as `KEY=VALUE`.
+    pub(super) variables: Vec<String>,
+    /// The steps that the user must take before the function can run.
+    pub(super) steps: Vec<String>,
+}
+
+/// The search for one function's code.
+struct Search<'a> {
+    function: &'a Function,
+    /// The folders and archives that may have the code, with the most likely first.
+    places: Vec<PathBuf>,
+    is_file: &'a dyn Fn(&Path) -> bool,
+}
+
+/// The command that installs AWS's runtime interface client for Java.
+pub fn java_client_command() -> String {
+    let client = "com.amazonaws:aws-lambda-java-runtime-interface-client";
+    format!("mvn dependency:get -Dartifact={client}:{JAVA_CLIENT_VERSION}")
+}
+
+/// Finds a function's code. The error says why the function cannot run, and what to do.
+pub(super) fn locate(
+    function: &Function,
+    given: &Parameters,
+    is_file: &dyn Fn(&Path) -> bool,
+) -> Result<CodeLocation, String> {
+    let Function { name, handler, runtime, .. } = function;
+    if let Some(why) = reason(&format!("{handler}{runtime}").into()) {
+        return Err(why.to_owned());
+    }
+    let places = match given.get(&format!("{name}.Code")).or(given.get("*.Code")) {
+        Some(place) => vec![place.into()],
+        None if function.is_inline => Vec::new(),
+        None => function.places.clone(),
+    };
+    let search = Search { function, places, is_file };
+    let module = handler.rsplit_once('.').map_or("", |(module, _)| module);
+    if runtime.starts_with("nodejs") {
+        search.script(module, &[".js", ".mjs", ".cjs", "/index.js"])
+    } else if runtime.starts_with("python") {
+        search.script(&module.trim_start_matches("./").replace('.', "/"), &[".py", "/__init__.py"])
+    } else if runtime.starts_with("java") {
+        search.java()
+    } else if runtime == "go1.x" {
+        search.executable(handler)
+    } else if runtime.starts_with("provided") {
+        search.executable(BOOTSTRAP)
+    } else {
+        let what = if runtime.is_empty() { "a function that names none" } else { runtime };
+        Err(format!(
+            "`posthorn dev` has no runtime for {what}. Add a --function with an executable that \
+             starts the language's runtime client, or use --lambda-endpoint: see \"Functions in \
+             other languages\" in the guide \"Moving from API Gateway\""
+        ))
+    }
+}
+
+fn is_archive(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "zip" || extension == "jar")
+}
+
+impl Search<'_> {
+    /// `module` is the path of the handler's file, without its ending.
+    fn script(&self, module: &str, endings: &[&str]) -> Result<CodeLocation, String> {
+        let with_endings = |endings: &[&str]| -> Vec<String> {
+            endings.iter().map(|ending| format!("{module}{ending}")).collect()
+        };
+        if let Some(place) = self.find(&with_endings(endings)) {
+            return Ok(self.location(place));
+        }
+        let remedy = if self.find(&with_endings(&[".ts", ".mts", ".cts"])).is_some() {
+            "it is written in TypeScript. Compile or bundle it as for a deployment"
+        } else if self.function.is_inline {
+            "its code is inside the template. Save it as the handler's file"
+        } else {
+            "the handler's file was not found. Find or build it"
+        };
+        Err(format!("{remedy}, and {NAME_THE_CODE}. FOLDER may also be a .zip file"))
+    }
+
+    fn executable(&self, name: &str) -> Result<CodeLocation, String> {
+        let mut location = match self.find(&[name.to_owned()]) {
+            Some(place) => self.location(place),
+            None => {
+                let place = self.stated_place()?;
+                CodeLocation { steps: vec![self.build_step(place, name)], ..self.location(place) }
+            }
+        };
+        location.handler = name.to_owned();
+        // A custom runtime may choose the function by this setting.
+        let setting = &self.function.handler;
+        if !setting.is_empty() && setting != name {
+            location.variables.push(format!("_HANDLER={setting}"));
+        }
+        Ok(location)
+    }
+
+    fn build_step(&self, place: &Path, executable: &str) -> String {
+        if is_archive(place) {
+            return format!(
+                "build {} for this machine first, or {NAME_THE_CODE}",
+                shortened(place)
+            );
+        }
+        if (self.is_file)(&place.join("main.go")) && !executable.contains('/') {
+            let folder = quoted(&shortened(place));
+            return format!("build it first: go build -C {folder} -o {}", quoted(executable));
+        }
+        let file = quoted(&shortened(&place.join(executable)));
+        format!(
+            "build {file} for this machine first, with the project's own build or a command such \
+             as: go build -o {file} ./PACKAGE"
+        )
+    }
+
+    fn java(&self) -> Result<CodeLocation, String> {
+        let handler = &self.function.handler;
+        let class = handler.split_once("::").map_or(&**handler, |(class, _)| class);
+        let mut location = match self.find(&[format!("{}.class", class.replace('.', "/"))]) {
+            Some(place) => self.location(place),
+            None => self.unbuilt_java()?,
+        };
+        location.steps.push(format!(
+            "Lambda includes AWS's runtime client for Java, but here you must install it once: {}",
+            java_client_command()
+        ));
+        Ok(location)
+    }
+
+    fn unbuilt_java(&self) -> Result<CodeLocation, String> {
+        let place = self.stated_place()?;
+        if is_archive(place) {
+            let step = format!("build {} first, or {NAME_THE_CODE}", shortened(place));
+            return Ok(CodeLocation { steps: vec![step], ..self.location(place) });
+        }
+        let project = place.join("pom.xml");
+        if !(self.is_file)(&project) {
+            return Err(format!(
+                "{} has no compiled handler. Run `sam build`, and import \
+                 .aws-sam/build/template.yaml. Or build a .jar or .zip file with all dependencies, \
+                 and {NAME_THE_CODE}",
+                shortened(place)
+            ));
+        }
+        let mut location = self.location(&place.join("target/classes"));
+        let libraries = shortened(&place.join("target/dependency/*"));
+        location.variables.push(format!("CLASSPATH={libraries}"));
+        location.steps.push(format!(
+            "build it first: mvn -f {} compile dependency:copy-dependencies -DincludeScope=runtime",
+            quoted(&shortened(&project))
+        ));
+        Ok(location)
+    }
+
+    /// The first place that is an archive, or a folder with one of these files.
+    fn find(&self, files: &[String]) -> Option<&Path> {
+        let has_code = |place: &&Path| {
+            let is_built_archive = is_archive(place) && (self.is_file)(place);
+            is_built_archive || files.iter().any(|file| (self.is_file)(&place.join(file)))
+        };
+        self.places.iter().map(PathBuf::as_path).find(has_code)
+    }
+
+    /// The place at which a build will put the code.
+    fn stated_place(&self) -> Result<&Path, String> {
+        let place = self.places.first().map(PathBuf::as_path);
+        place.ok_or_else(|| format!("the files do not say where its code is: {NAME_THE_CODE}"))
+    }
+
+    fn location(&self, place: &Path) -> CodeLocation {
+        let handler = self.function.handler.clone();
+        CodeLocation { folder: place.to_owned(), handler, ..CodeLocation::default() }
+    }
+}

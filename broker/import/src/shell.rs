@@ -1,0 +1,19 @@
+//! Writes paths and other words for a POSIX shell.
+
+use std::path::Path;
+
+use crate::nesting::normalized;
+
+/// Relative to the current folder, if the path is inside it.
+pub(super) fn shortened(path: &Path) -> String {
+    let path = normalized(path);
+    let inner = path.strip_prefix(normalized(Path::new("."))).unwrap_or(&path);
+    if inner.as_os_str().is_empty() { ".".to_owned() } else { inner.display().to_string() }
+}
+
+pub(super) fn quoted(word: &str) -> String {
+    if word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_./:=,+@".contains(letter)) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
