@@ -107,13 +107,18 @@ impl DevAuthority {
         self.write_identity(directory, node, &self.node(node)?)
     }
 
+    /// Issues the certificate of a listener with these host names and IP addresses.
+    pub fn listener(&self, names: Vec<String>) -> Result<NodeCertificate, DevAuthorityError> {
+        self.sign(CertificateParams::new(names)?)
+    }
+
     /// Writes the certificate and key of a listener with these host names and IP addresses to the directory.
     pub fn write_listener(
         &self,
         directory: &Path,
         names: Vec<String>,
     ) -> Result<(), DevAuthorityError> {
-        let NodeCertificate { certificate, key } = self.sign(CertificateParams::new(names)?)?;
+        let NodeCertificate { certificate, key } = self.listener(names)?;
         let (cert_file, key_file) = (directory.join("edge.pem"), directory.join("edge.key"));
         fs::write(&cert_file, certificate)
             .map_err(|error| DevAuthorityError::Unwritable { file: cert_file, error })?;

@@ -1,6 +1,7 @@
 //! `posthorn dev`: a whole cluster on this machine, with one process per node. With `--cells`, several clusters.
 
 mod aws;
+mod aws_proxy;
 mod cells;
 mod grant;
 mod handler;
@@ -9,12 +10,14 @@ mod links;
 mod node_configs;
 mod shutdown;
 mod summary;
+mod trust;
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use hyper::Uri;
 use posthorn_config::{Config, ConfigErrors};
 use posthorn_fabric::{DevAuthority, DevAuthorityError};
 use posthorn_types::ids::{ClusterName, NodeId, NotAClusterName};
@@ -23,6 +26,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 
 pub(super) use crate::cli::dev::aws::AwsArguments;
+use crate::cli::dev::aws_proxy::AwsProxy;
 use crate::cli::dev::cells::{PlannedCell, PlannedNode};
 pub(super) use crate::cli::dev::handler::HandlerArguments;
 use crate::cli::dev::handler::{Handler, HandlerError, Surroundings};
@@ -166,17 +170,13 @@ async fn run_in_temporary_folder(
 impl Plan {
     async fn run(&mut self, arguments: &DevArguments) -> Result<(), DevError> {
         let mut interrupts = Interrupts::listen().map_err(DevError::Spawn)?;
-        self.write_files(arguments)?;
+        let authority = self.write_files(arguments)?;
         let folder = &self.folder;
         let keys = &Keys::write(folder, arguments)?;
         let mut servers = JoinSet::new();
         let mut lambda_endpoint = arguments.lambda_endpoint.clone();
         if arguments.handler.is_given() {
-            let variables = arguments.aws.variables(self.cells[0].nodes[0].edge);
-            let surroundings = Surroundings { folder, ip: arguments.ip, variables };
-            let (handler, endpoint) = Handler::start(&arguments.handler, surroundings).await?;
-            lambda_endpoint = Some(endpoint);
-            servers.spawn(handler.serve());
+            lambda_endpoint = Some(self.start_functions(arguments, authority, &mut servers).await?);
         }
         let lambda_endpoint = lambda_endpoint.as_ref();
         let configs = NodeConfigs { folder, arguments, keys, lambda_endpoint };
@@ -230,7 +230,35 @@ impl Plan {
         self.cells.iter().flat_map(|cell| &cell.nodes)
     }
 
-    fn write_files(&self, arguments: &DevArguments) -> Result<(), DevError> {
+    /// Starts the local functions, and returns the endpoint at which nodes call them.
+    async fn start_functions(
+        &self,
+        arguments: &DevArguments,
+        authority: DevAuthority,
+        servers: &mut JoinSet<()>,
+    ) -> Result<Uri, HandlerError> {
+        let edge = self.cells[0].nodes[0].edge;
+        let mut aws_proxy = None;
+        if let Some(emulator) = &arguments.aws.emulator {
+            aws_proxy = Some(AwsProxy::bind(authority, emulator.clone(), edge).await?);
+        }
+        let surroundings = Surroundings {
+            folder: &self.folder.canonicalize()?,
+            ip: arguments.ip,
+            account_id: arguments.aws.account_id(),
+            aws_proxy: aws_proxy.as_ref(),
+            variables: arguments.aws.variables(edge),
+        };
+        let (handler, endpoint) = Handler::start(&arguments.handler, surroundings).await?;
+        servers.spawn(handler.serve());
+        if let Some(proxy) = aws_proxy {
+            servers.spawn(proxy.serve());
+        }
+        Ok(endpoint)
+    }
+
+    /// Writes the certificates, and returns their authority.
+    fn write_files(&self, arguments: &DevArguments) -> Result<DevAuthority, DevError> {
         let make = |path: &Path| {
             std::fs::create_dir_all(path)
                 .map_err(|error| DevError::File { path: path.to_owned(), error })
@@ -245,7 +273,9 @@ impl Plan {
         for node in &self.cells[0].nodes {
             authority.write(&self.folder, NodeId(node.id))?;
         }
-        Ok(())
+        trust::write_java_store(&self.folder)
+            .map_err(|error| DevError::File { path: self.folder.join(trust::JAVA_STORE), error })?;
+        Ok(authority)
     }
 
     fn spawn(&self, node: &PlannedNode, arguments: &DevArguments) -> Result<Child, DevError> {

@@ -1,5 +1,6 @@
 //! `posthorn dev --handler` runs Lambda functions in Node.js and Python, and `posthorn dev` lets APIs call them.
 
+mod compiled;
 mod functions;
 mod runtimes;
 

@@ -1,6 +1,7 @@
 //! `posthorn dev`: a cluster in the foreground.
 
 mod aws;
+mod runtime_api;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;

@@ -29,6 +29,13 @@ pub(in crate::cli) struct AwsArguments {
     /// Let deployed APIs and local functions call your AWS account, with your credentials.
     #[arg(long, conflicts_with = "emulator")]
     pub(super) real_aws: bool,
+    /// The AWS region of the nodes and the local functions, as in an authorizer's `methodArn`. By
+    /// default, it is AWS_REGION, or else us-east-1.
+    #[arg(long, value_parser = region)]
+    region: Option<String>,
+    /// The AWS account in the ARNs of APIs and local functions. By default, it is 000000000000.
+    #[arg(long, value_name = "ID", value_parser = account_id)]
+    account_id: Option<String>,
 }
 
 impl AwsArguments {
@@ -37,10 +44,25 @@ impl AwsArguments {
         self.emulator.is_some() || self.real_aws
     }
 
+    /// The account that the nodes use.
+    pub(super) fn account_id(&self) -> String {
+        let account_id = overriding_setting("ACCOUNT_ID").or_else(|| self.account_id.clone());
+        account_id.unwrap_or_else(|| "0".repeat(12))
+    }
+
+    /// The variables that give local functions the nodes' region and services.
+    pub(super) fn variables(&self, edge: SocketAddr) -> Vec<(String, String)> {
+        let mut variables = self.service_variables(edge);
+        if let Some(region) = overriding_setting("REGION").or_else(|| self.region.clone()) {
+            variables.push(("AWS_REGION".to_owned(), region));
+        }
+        variables
+    }
+
     /// The variables that point the SDKs of local functions to the emulator, or to the user's account.
     /// The handler removes the inherited credentials and endpoints that compete with them. Its runners send
     /// calls of Amazon's hosts to the emulator, and those of `@connections` to `edge`.
-    pub(super) fn variables(&self, edge: SocketAddr) -> Vec<(String, String)> {
+    fn service_variables(&self, edge: SocketAddr) -> Vec<(String, String)> {
         let set = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         match &self.emulator {
             Some(emulator) => vec![
@@ -74,6 +96,12 @@ impl AwsArguments {
 /// The section `aws`.
 pub(super) fn section(arguments: &DevArguments, lambda_endpoint: Option<&Uri>) -> String {
     let mut section = json!({});
+    if let Some(region) = &arguments.aws.region {
+        section["region"] = region.as_str().into();
+    }
+    if let Some(account_id) = &arguments.aws.account_id {
+        section["account_id"] = account_id.as_str().into();
+    }
     if let Some(emulator) = &arguments.aws.emulator {
         section["endpoint"] = emulator.to_string().into();
     }
@@ -114,6 +142,26 @@ pub(super) fn warn_of_real_account(arguments: &DevArguments, config: &Config) {
 /// The variable with which the user has chosen credentials.
 fn credentials_variable() -> Option<&'static str> {
     ["AWS_PROFILE", "AWS_ACCESS_KEY_ID"].into_iter().find(|name| is_set(name))
+}
+
+/// The value with which the environment overrides a setting of the nodes' section `aws`.
+fn overriding_setting(name: &str) -> Option<String> {
+    let value = env::var(format!("POSTHORN_AWS__{name}")).ok().filter(|value| !value.is_empty())?;
+    Some(value.trim_matches(['"', '\'']).to_owned())
+}
+
+fn region(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
+        return Err("expected a region, such as eu-west-1");
+    }
+    Ok(text.to_owned())
+}
+
+fn account_id(text: &str) -> Result<String, &'static str> {
+    if text.len() != 12 || !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err("expected twelve digits, such as 123456789012");
+    }
+    Ok(text.to_owned())
 }
 
 fn is_set(variable: &str) -> bool {

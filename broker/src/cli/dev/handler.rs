@@ -4,9 +4,14 @@
 
 mod arguments;
 mod code;
+mod environment;
+mod java;
+mod outcome;
 mod pool;
 mod process;
 mod program;
+mod runtime_api;
+mod source;
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -23,18 +28,21 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
+use posthorn_import::java_client_command;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 pub(in crate::cli) use self::arguments::HandlerArguments;
 use self::code::Code;
+use self::outcome::Outcome;
 use self::pool::{Call, Pool};
-use self::process::Outcome;
 use self::program::Program;
+use self::source::Sources;
+use super::aws_proxy::AwsProxy;
 use crate::cli::{init, print};
 
-/// Lambda's own limit.
-const EVENT_BYTES_MAX: usize = 6 << 20;
+/// Lambda's own limit for an event, and for a result.
+const PAYLOAD_BYTES_MAX: usize = 6 << 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct Handler {
@@ -48,32 +56,56 @@ pub(super) struct Handler {
 
 /// The cluster that the functions belong to.
 pub(super) struct Surroundings<'a> {
-    /// The cluster's folder, which must already have `ca.pem`.
+    /// The cluster's folder, as an absolute path. It must already have `ca.pem`.
     pub folder: &'a Path,
     /// The address of the nodes.
     pub ip: IpAddr,
+    /// The account in the functions' ARNs.
+    pub account_id: String,
+    /// Present if there is an emulator.
+    pub aws_proxy: Option<&'a AwsProxy>,
     /// These override inherited variables and defaults, but not `--env`.
     pub variables: Vec<(String, String)>,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HandlerError {
-    #[error("--env and --function-env have no function: add --function or --handler")]
+    #[error("--env, --function-env and --layer have no function: add --function or --handler")]
     NoFunction,
     #[error("--function names `{0}` twice: remove one of them")]
     Duplicate(String),
     #[error("--function-env names `{0}`, but no --function does: correct the name, or use --env")]
     UnknownName(String),
+    #[error("--layer names `{0}`, but no --function does: correct the name")]
+    UnknownLayerUser(String),
+    #[error("{}: FOLDER must be a folder, a .zip file or a .jar file", .0.display())]
+    NotASource(PathBuf),
     #[error("{}: {error}", path.display())]
     File { path: PathBuf, error: io::Error },
-    #[error("{}: --handler must be a .js, .cjs, .mjs or .py file", .0.display())]
+    #[error("{}: --handler must be a .js, .cjs, .mjs or .py file. For others, use --function", .0.display())]
     Language(PathBuf),
-    #[error("--function {name}: {} has no {tried}: check FOLDER and HANDLER", folder.display())]
+    #[error(
+        "--function {name}: {} has no {tried}: check FOLDER and HANDLER, or build the code",
+        folder.display()
+    )]
     NoCode { name: String, folder: PathBuf, tried: String },
     #[error("both {} and {} match the handler: rename one of them", .0.display(), .1.display())]
     Ambiguous(PathBuf, PathBuf),
     #[error("{} is TypeScript: compile it, and name the JavaScript output instead", .0.display())]
     TypeScript(PathBuf),
+    #[error(
+        "{} cannot use Lambda's Runtime API, because its aws-lambda-go is older than 1.18: run \
+         `go get github.com/aws/aws-lambda-go@latest`, and build it again",
+        .0.display()
+    )]
+    OldGo(PathBuf),
+    #[error(
+        "Lambda includes AWS's runtime client for Java, but here you must install it: run `{}`, \
+         or name its JAR files in CLASSPATH ({} is missing)",
+        java_client_command(),
+        .0.display()
+    )]
+    NoJavaClient(PathBuf),
     #[error("AWS_LAMBDA_FUNCTION_TIMEOUT is `{0}`: it must be a number of seconds from 1 to 900")]
     Timeout(String),
     #[error("cannot run functions: {0}")]
@@ -89,12 +121,17 @@ impl Handler {
         if arguments.handler.is_none() && arguments.function.is_empty() {
             return Err(HandlerError::NoFunction);
         }
-        let prepare = |code| Program::prepare(code, arguments, &surroundings);
-        let file = arguments.handler.as_deref().map(|file| prepare(Code::of_file(file)?));
-        let file = file.transpose()?;
+        let mut sources = Sources::new(surroundings.folder);
+        let mut file_program = None;
+        if let Some(file) = &arguments.handler {
+            let code = Code::of_file(file, &mut sources).await?;
+            file_program = Some(Program::prepare(code, arguments, &surroundings)?);
+        }
         let mut programs = BTreeMap::new();
         for function in &arguments.function {
-            let program = prepare(Code::of_function(function)?)?;
+            let layers = arguments.layers_of(&function.name);
+            let code = Code::of_function(function, &layers, &mut sources).await?;
+            let program = Program::prepare(code, arguments, &surroundings)?;
             if programs.insert(function.name.clone(), program).is_some() {
                 return Err(HandlerError::Duplicate(function.name.clone()));
             }
@@ -103,11 +140,18 @@ impl Handler {
         if let Some(name) = names.find(|name| !programs.contains_key(*name)) {
             return Err(HandlerError::UnknownName(name.clone()));
         }
+        let mut names = arguments.layer.iter().map(|(name, _)| name);
+        if let Some(name) = names.find(|name| !programs.contains_key(*name)) {
+            return Err(HandlerError::UnknownLayerUser(name.clone()));
+        }
         // Programs share files, so none starts before all are prepared.
-        let file = file.map(Pool::start).transpose()?;
+        let mut file = None;
+        if let Some(program) = file_program {
+            file = Some(Pool::start(program).await?);
+        }
         let mut functions = BTreeMap::new();
         for (name, program) in programs {
-            functions.insert(name, Pool::start(program)?);
+            functions.insert(name, Pool::start(program).await?);
         }
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let secret = init::random()?;
@@ -148,7 +192,7 @@ impl Handler {
         let Some(function) = path.and_then(|path| path.strip_suffix("/invocations")) else {
             return Ok(response(StatusCode::FORBIDDEN, String::new()));
         };
-        let event = match Limited::new(body, EVENT_BYTES_MAX).collect().await {
+        let event = match Limited::new(body, PAYLOAD_BYTES_MAX).collect().await {
             Ok(event) => String::from_utf8_lossy(&event.to_bytes()).into_owned(),
             Err(error) => return Ok(response(StatusCode::BAD_REQUEST, error.to_string())),
         };
@@ -175,7 +219,7 @@ fn reply(name: &str, outcome: Outcome) -> Response<String> {
             warn_of_error_status(name, &body);
             Response::new(body)
         }
-        Outcome::Failed(body) | Outcome::Crashed(body) | Outcome::Outdated(body) => {
+        Outcome::Failed(body) | Outcome::Crashed(body) | Outcome::NotRun(body) => {
             let mut response = Response::new(body);
             let unhandled = hyper::header::HeaderValue::from_static("Unhandled");
             response.headers_mut().insert("x-amz-function-error", unhandled);

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::cells::{PlannedCell, PlannedNode};
 use super::grant;
 use super::keys::{DUMMY_KEY, Keys};
+use super::trust::JAVA_STORE;
 use crate::cli::DevArguments;
 use crate::cli::banner::{self, Entrance};
 
@@ -107,7 +108,8 @@ impl Summary<'_> {
             "\n  {answered}\n\n  \
              {connect}\n  posthorn post --api {api} CONNECTION_ID MESSAGE\n{hub}\n  \
              The same ports accept TLS (wss://, https://). Programs trust it with\n  \
-             export AWS_CA_BUNDLE={folder}/ca.pem NODE_EXTRA_CA_CERTS={folder}/ca.pem\n\n  \
+             export AWS_CA_BUNDLE={folder}/ca.pem NODE_EXTRA_CA_CERTS={folder}/ca.pem\n  \
+             or java -Djavax.net.ssl.trustStore={folder}/{JAVA_STORE}\n\n  \
              {own_apis}\n\n  \
              Files are in {folder}. Ctrl-C shuts the cluster down. A second Ctrl-C kills it.\n",
         );

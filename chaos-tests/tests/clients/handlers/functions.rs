@@ -166,11 +166,74 @@ async fn a_missing_sdk_is_named_and_found_once_it_is_installed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn functions_import_from_their_layers_and_notice_changes_there() {
+    let common = "exports.run = async () =>\n\
+                  ({ body: require('rules').word + require('/opt/nodejs/mark').mark });";
+    let module = "import { word } from 'rules';\n\
+                  import { mark } from '/opt/nodejs/mark.js';\n\
+                  export const run = async () => ({ body: word + mark });";
+    let python = "import rules\ndef run(event, context): return {'body': rules.WORD}";
+    let folder = folder_with(&[
+        ("src/common.js", common),
+        ("src/module.mjs", module),
+        ("src/app.py", python),
+        ("base/nodejs/node_modules/rules/index.js", "exports.word = 'base';"),
+        ("base/nodejs/mark.js", "exports.mark = '!';"),
+        ("base/python/rules.py", "WORD = 'base!'"),
+        ("top/nodejs/node_modules/rules/index.js", "exports.word = 'top';"),
+        ("top/rules.py", "WORD = 'top!'"),
+    ]);
+    let names = ["common", "module", "app"];
+    let options = names.map(|name| {
+        format!("--function={name}=src:{name}.run --layer={name}=base --layer={name}=top")
+    });
+    let arguments: Vec<_> = options.iter().flat_map(|options| options.split(' ')).collect();
+    let dev = Dev::start(folder, &arguments, &[]).await;
+    for name in names {
+        assert_eq!(dev.body_of(name, "").await, "top!", "{name}");
+    }
+    fs::remove_file(dev.path("top/rules.py")).unwrap();
+    assert_eq!(dev.body_of("app", "").await, "base!");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bundle_runs_from_its_archive_with_the_projects_packages() {
+    let bundle = "import sdk from 'aws-sdk'; export const main = async () => ({ body: sdk });";
+    let folder = folder_with(&[
+        ("package.json", "{}"),
+        ("node_modules/aws-sdk/index.js", "module.exports = 'installed';"),
+        ("out/send.mjs", bundle),
+    ]);
+    let mut zip = tools::installed("python3");
+    zip.args(["-m", "zipfile", "--create", "out/chat.zip", "out/send.mjs"]);
+    assert!(zip.current_dir(folder.path()).status().await.unwrap().success());
+    let dev = Dev::start(folder, &["--function=send=out/chat.zip:send.main"], &[]).await;
+    assert_eq!(dev.body_of("send", "").await, "installed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn mistakes_in_the_options_stop_the_start() {
-    let folder = folder_with(&[("app.js", ""), ("typed.ts", ""), ("two.js", ""), ("two.py", "")]);
+    let folder = folder_with(&[
+        ("app.js", ""),
+        ("typed.ts", ""),
+        ("two.js", ""),
+        ("two.py", ""),
+        ("script", ""),
+        ("broken.zip", "text"),
+        ("old-go", "_LAMBDA_SERVER_PORT"),
+    ]);
     for (arguments, error) in [
         ("--function a=app.handler", "expected NAME=FOLDER:HANDLER"),
-        ("--function a=.:app", "expected NAME=FOLDER:HANDLER"),
+        ("--function a=.:", "expected NAME=FOLDER:HANDLER"),
+        ("--function a=.:app", "has no executable app, no app.class"),
+        ("--function a=.:chat.App::run", "has no chat/App.class"),
+        ("--function a=.:script", "make it executable with `chmod +x`"),
+        ("--function a=.:old-go", "older than 1.18: run `go get"),
+        ("--function a=app.js:app.handler", "must be a folder, a .zip file or a .jar file"),
+        ("--function a=broken.zip:app.handler", "broken.zip: unzip failed"),
+        ("--function a=.:app.one --layer b=.", "--layer names `b`, but no --function does"),
+        ("--function a=.:app.one --layer a=absent", "absent: No such file"),
+        ("--account-id 12", "expected twelve digits"),
         ("--function =.:app.handler", "NAME must consist of"),
         ("--function a=absent:app.handler", "absent: No such file"),
         (

@@ -1,6 +1,6 @@
-//! The options of `posthorn dev` that name functions and their variables.
+//! The options of `posthorn dev` that name functions, their variables and their layers.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct HandlerArguments {
@@ -9,7 +9,9 @@ pub(in crate::cli) struct HandlerArguments {
     #[arg(long, value_name = "FILE", conflicts_with = "lambda_endpoint")]
     pub(super) handler: Option<PathBuf>,
     /// Run the Lambda function NAME, as in chat-send=send:app.handler. FOLDER is the root of its
-    /// Node.js or Python code, and HANDLER is its handler setting at Lambda. Can be repeated.
+    /// code, or a .zip or .jar file. For Node.js, Python and Java, HANDLER is the handler setting at
+    /// Lambda. For Go and other languages, it is an executable in FOLDER that uses Lambda's Runtime
+    /// API, such as bootstrap. Can be repeated.
     #[arg(long, value_name = "NAME=FOLDER:HANDLER", value_parser = function)]
     #[arg(conflicts_with = "lambda_endpoint")]
     pub(super) function: Vec<Function>,
@@ -21,6 +23,11 @@ pub(in crate::cli) struct HandlerArguments {
     #[arg(long, value_name = "NAME:KEY=VALUE", value_parser = function_variable)]
     #[arg(conflicts_with = "lambda_endpoint")]
     pub(super) function_env: Vec<(String, Variable)>,
+    /// Give the --function NAME a Lambda layer. FOLDER is the layer's content, or a .zip file. Can
+    /// be repeated.
+    #[arg(long, value_name = "NAME=FOLDER", value_parser = layer)]
+    #[arg(conflicts_with = "lambda_endpoint")]
+    pub(super) layer: Vec<(String, PathBuf)>,
 }
 
 #[derive(Clone)]
@@ -34,10 +41,16 @@ pub(super) struct Function {
 pub(super) type Variable = (String, String);
 
 impl HandlerArguments {
-    /// Variables count too, so that `Handler::start` can reject them if there is no function.
+    /// Variables and layers count too, so that `Handler::start` can reject them if there is no function.
     pub(in crate::cli::dev) fn is_given(&self) -> bool {
         let has_variables = !self.env.is_empty() || !self.function_env.is_empty();
-        self.handler.is_some() || !self.function.is_empty() || has_variables
+        let has_functions = self.handler.is_some() || !self.function.is_empty();
+        has_functions || has_variables || !self.layer.is_empty()
+    }
+
+    pub(super) fn layers_of(&self, function: &str) -> Vec<&Path> {
+        let layers = self.layer.iter().filter(|(name, _)| name == function);
+        layers.map(|(_, folder)| folder.as_path()).collect()
     }
 
     pub(super) fn variables_of(&self, function: &str) -> Vec<Variable> {
@@ -55,12 +68,21 @@ pub(super) fn bare_name(function: &str) -> &str {
 fn function(text: &str) -> Result<Function, &'static str> {
     let rule = "expected NAME=FOLDER:HANDLER, such as chat-send=.:src/app.handler";
     let (function, code) = text.split_once('=').ok_or(rule)?;
-    let (folder, handler) = code.rsplit_once(':').ok_or(rule)?;
-    let handler = handler.trim_start_matches("./");
-    if folder.is_empty() || !handler.trim_matches('.').contains('.') {
+    // A handler in Java may end with `::method`.
+    let separator = code.replace("::", "__").rfind(':').ok_or(rule)?;
+    let folder = &code[..separator];
+    let handler = code[separator + 1..].trim_start_matches("./");
+    if folder.is_empty() || handler.is_empty() {
         return Err(rule);
     }
     Ok(Function { name: name(function)?, folder: folder.into(), handler: handler.to_owned() })
+}
+
+fn layer(text: &str) -> Result<(String, PathBuf), &'static str> {
+    let parts = text.split_once('=').filter(|(_, folder)| !folder.is_empty());
+    let (function, folder) =
+        parts.ok_or("expected NAME=FOLDER, such as chat-send=layers/shared")?;
+    Ok((name(function)?, folder.into()))
 }
 
 fn variable(text: &str) -> Result<Variable, &'static str> {

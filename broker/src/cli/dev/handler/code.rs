@@ -1,118 +1,182 @@
-//! Finds the file and the language of a handler, and notices changes of its code.
+//! Finds the file and the runtime of a handler, and notices changes of its code.
 
-use std::collections::VecDeque;
-use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
 
 use super::HandlerError;
 use super::arguments::Function;
+use super::source::{Source, Sources, entries_of, has_extension, modified};
 
-/// Limits the search for changed code, which precedes each call.
-const ENTRIES_MAX: usize = 2000;
-const SKIPPED_FOLDERS: [&str; 3] = ["node_modules", "site-packages", "target"];
 const TYPESCRIPT: [&str; 3] = ["ts", "mts", "cts"];
 
-static LANGUAGES: [Language; 2] = [
-    Language {
-        extensions: &["mjs", "cjs", "js"],
-        interpreter: "node",
-        runner: include_str!("runner.mjs"),
-        bundle_variable: "NODE_EXTRA_CA_CERTS",
-    },
-    Language {
-        extensions: &["py"],
-        interpreter: "python3",
-        runner: include_str!("runner.py"),
-        bundle_variable: "AWS_CA_BUNDLE",
-    },
-];
-
+/// The code of one `--function`, or of `--handler`.
 pub(super) struct Code {
     /// The name of the function, or of the file of `--handler`.
     pub name: String,
     /// Lambda's handler setting. Without it, each function of the file runs under its own name.
     pub handler: Option<String>,
-    /// The working directory, and the root of imports.
-    pub root: PathBuf,
+    /// Its root is the working directory, and imports start there.
+    pub source: Arc<Source>,
+    /// A later layer overrides an earlier one.
+    pub layers: Vec<Arc<Source>>,
+    /// The script, the executable or the class. A class may also be in a JAR file instead.
     pub file: PathBuf,
-    pub language: &'static Language,
+    pub runtime: Runtime,
 }
 
-pub(super) struct Language {
-    /// The first is the runner's.
-    pub extensions: &'static [&'static str],
-    pub interpreter: &'static str,
-    pub runner: &'static str,
-    pub bundle_variable: &'static str,
+/// The program that calls the Runtime API for a function.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Runtime {
+    /// `runner.mjs`
+    Node,
+    /// `runner.py`
+    Python,
+    /// AWS's runtime interface client for Java.
+    Java,
+    /// The function's own executable, as for Go and Lambda's `provided` runtimes.
+    Executable,
 }
 
 impl Code {
-    pub(super) fn of_file(file: &Path) -> Result<Code, HandlerError> {
+    pub(super) async fn of_file(file: &Path, sources: &mut Sources) -> Result<Code, HandlerError> {
         let file = file.canonicalize().map_err(HandlerError::at(file))?;
+        let runtime = Runtime::of_script(&file)?;
         let name = file.file_name().unwrap_or_default().display().to_string();
-        let root = file.parent().unwrap_or(&file).to_owned();
-        Ok(Code { name, handler: None, root, language: Language::of(&file)?, file })
+        let source = sources.open(file.parent().unwrap_or(&file)).await?;
+        Ok(Code { name, handler: None, source, layers: Vec::new(), file, runtime })
     }
 
-    pub(super) fn of_function(function: &Function) -> Result<Code, HandlerError> {
-        let Function { name, folder, handler } = function.clone();
-        let root = folder.canonicalize().map_err(HandlerError::at(&folder))?;
-        // For Node.js, the file's name ends at its first dot. For Python, only the last dot ends it.
-        let base = handler.rfind('/').unwrap_or(0);
-        let script = &handler[..handler[base..].find('.').map_or(handler.len(), |dot| base + dot)];
-        let module = handler.rsplit_once('.').unwrap_or_default().0.replace('.', "/");
-        let find = |stem: &str, endings: &[&str]| {
-            let mut files = endings.iter().map(|ending| root.join(format!("{stem}{ending}")));
-            files.find(|file| file.is_file())
-        };
-        let javascript = find(script, &[".js", ".mjs", ".cjs", "/index.js"]);
-        let python = find(&module, &["/__init__.py", ".py"]);
-        if let (Some(one), Some(other)) = (&javascript, &python) {
-            return Err(HandlerError::Ambiguous(one.clone(), other.clone()));
+    pub(super) async fn of_function(
+        function: &Function,
+        layer_paths: &[&Path],
+        sources: &mut Sources,
+    ) -> Result<Code, HandlerError> {
+        let source = sources.open(&function.folder).await?;
+        let mut layers = Vec::new();
+        for path in layer_paths {
+            layers.push(sources.open(path).await?);
         }
-        let typescript = || find(script, &[".ts", ".mts", ".cts", "/index.ts"]);
-        let Some(file) = javascript.or(python).or_else(typescript) else {
-            let tried = format!("{script}.js, {script}.mjs, {script}.cjs or {module}.py");
-            return Err(HandlerError::NoCode { name, folder: root, tried });
-        };
-        Ok(Code { name, handler: Some(handler), root, language: Language::of(&file)?, file })
+        let (file, runtime) = find_handler(function, &source)?;
+        let handler = Some(function.handler.clone());
+        Ok(Code { name: function.name.clone(), handler, source, layers, file, runtime })
     }
 
-    /// Changes with the file, and with the code in and below the root.
+    /// Unpacks the archives that have changed.
+    pub(super) async fn unpack(&self) -> io::Result<()> {
+        for source in self.sources() {
+            source.unpack().await?;
+        }
+        Ok(())
+    }
+
+    /// Changes with the handler's file, with the other code, and with the layers.
     pub(super) fn version(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
-        fs::read(&self.file).ok().hash(&mut hasher);
-        let mut folders = VecDeque::from([self.root.clone()]);
-        let mut budget = ENTRIES_MAX;
-        while let Some(folder) = folders.pop_front() {
-            for entry in fs::read_dir(folder).into_iter().flatten().flatten().take(budget) {
-                budget -= 1;
-                let name = entry.file_name().display().to_string();
-                if name.starts_with('.') || SKIPPED_FOLDERS.contains(&&*name) {
-                    continue;
-                }
-                if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                    folders.push_back(entry.path());
-                } else if has_extension(&entry.path(), self.language.extensions) {
-                    entry.metadata().and_then(|file| file.modified()).ok().hash(&mut hasher);
-                }
-            }
+        match self.runtime {
+            // Some file systems give two quick edits the same time.
+            Runtime::Node | Runtime::Python => fs::read(&self.file).ok().hash(&mut hasher),
+            Runtime::Java | Runtime::Executable => modified(&self.file).hash(&mut hasher),
+        }
+        for source in self.sources() {
+            source.version(self.runtime.extensions()).hash(&mut hasher);
         }
         hasher.finish()
     }
-}
 
-impl Language {
-    fn of(file: &Path) -> Result<&'static Language, HandlerError> {
-        if has_extension(file, &TYPESCRIPT) {
-            return Err(HandlerError::TypeScript(file.to_owned()));
-        }
-        let language = LANGUAGES.iter().find(|language| has_extension(file, language.extensions));
-        language.filter(|_| file.is_file()).ok_or_else(|| HandlerError::Language(file.to_owned()))
+    fn sources(&self) -> Vec<&Source> {
+        let mut sources = vec![&*self.source];
+        sources.extend(self.layers.iter().map(Arc::as_ref));
+        sources
     }
 }
 
-fn has_extension(file: &Path, extensions: &[&str]) -> bool {
-    file.extension().is_some_and(|own| extensions.iter().any(|known| own == *known))
+impl Runtime {
+    fn of_script(file: &Path) -> Result<Runtime, HandlerError> {
+        if has_extension(file, &TYPESCRIPT) {
+            return Err(HandlerError::TypeScript(file.to_owned()));
+        }
+        for runtime in [Runtime::Node, Runtime::Python] {
+            if file.is_file() && has_extension(file, runtime.extensions()) {
+                return Ok(runtime);
+            }
+        }
+        Err(HandlerError::Language(file.to_owned()))
+    }
+
+    /// The extensions of the files that hold its code.
+    fn extensions(self) -> &'static [&'static str] {
+        match self {
+            Runtime::Node => &["mjs", "cjs", "js"],
+            Runtime::Python => &["py"],
+            Runtime::Java => &["class", "jar"],
+            Runtime::Executable => &["sh"],
+        }
+    }
+}
+
+/// Looks for a script, then for an executable, and then for a Java class.
+fn find_handler(function: &Function, source: &Source) -> Result<(PathBuf, Runtime), HandlerError> {
+    let handler = &function.handler;
+    let root = &source.root;
+    let mut tried = Vec::new();
+
+    let names_method = handler.contains("::");
+    if !names_method && let Some((module, _)) = handler.rsplit_once('.') {
+        // For Node.js, the file's name ends at its first dot. For Python, it ends at the last.
+        let base = handler.rfind('/').unwrap_or(0);
+        let script = &handler[..handler[base..].find('.').map_or(handler.len(), |dot| base + dot)];
+        let module = module.replace('.', "/");
+        if let Some(file) = find_script(root, script, &module)? {
+            let runtime = Runtime::of_script(&file)?;
+            return Ok((file, runtime));
+        }
+        tried.push(format!("{script}.js, {script}.mjs, {script}.cjs or {module}.py"));
+    }
+
+    let executable = root.join(handler);
+    if executable.is_file() {
+        reject_old_go(&executable)?;
+        return Ok((executable, Runtime::Executable));
+    }
+    if !names_method {
+        tried.push(format!("executable {handler}"));
+    }
+
+    let class_name = handler.split_once("::").map_or(&**handler, |(class, _)| class);
+    let class_file = format!("{}.class", class_name.replace('.', "/"));
+    let has_jars = entries_of(&root.join("lib")).iter().any(|file| has_extension(file, &["jar"]));
+    if has_jars || root.join(&class_file).is_file() {
+        return Ok((root.join(class_file), Runtime::Java));
+    }
+    tried.push(class_file);
+
+    let tried = tried.join(", no ");
+    Err(HandlerError::NoCode { name: function.name.clone(), folder: source.path.clone(), tried })
+}
+
+/// `script` is the path for Node.js and `module` that for Python, both without an extension.
+fn find_script(root: &Path, script: &str, module: &str) -> Result<Option<PathBuf>, HandlerError> {
+    let find = |stem: &str, endings: &[&str]| {
+        let mut files = endings.iter().map(|ending| root.join(format!("{stem}{ending}")));
+        files.find(|file| file.is_file())
+    };
+    let javascript = find(script, &[".js", ".mjs", ".cjs", "/index.js"]);
+    let python = find(module, &["/__init__.py", ".py"]);
+    match (javascript, python) {
+        (Some(javascript), Some(python)) => Err(HandlerError::Ambiguous(javascript, python)),
+        (Some(file), None) | (None, Some(file)) => Ok(Some(file)),
+        (None, None) => Ok(find(script, &[".ts", ".mts", ".cts", "/index.ts"])),
+    }
+}
+
+/// Before version 1.18, aws-lambda-go had only an RPC server, and would wait for calls forever.
+fn reject_old_go(executable: &Path) -> Result<(), HandlerError> {
+    let bytes = fs::read(executable).map_err(HandlerError::at(executable))?;
+    let text = String::from_utf8_lossy(&bytes);
+    if !text.contains("AWS_LAMBDA_RUNTIME_API") && text.contains("_LAMBDA_SERVER_PORT") {
+        return Err(HandlerError::OldGo(executable.to_owned()));
+    }
+    Ok(())
 }

@@ -10,7 +10,8 @@ use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
 
 use super::HandlerError;
-use super::process::{Outcome, Process};
+use super::outcome::Outcome;
+use super::process::Process;
 use super::program::Program;
 
 const PROCESSES_MAX: usize = 8;
@@ -23,7 +24,7 @@ const FIRST_PROCESS_WAIT: Duration = Duration::from_millis(250);
 
 pub(super) struct Pool {
     program: Program,
-    slots: [Mutex<Option<Process>>; PROCESSES_MAX],
+    slots: Box<[Mutex<Option<Process>>; PROCESSES_MAX]>,
     permits: Semaphore,
 }
 
@@ -37,9 +38,9 @@ pub(super) struct Call<'a> {
 
 impl Pool {
     /// Starts the first process, so that errors in the code are printed before the first call.
-    pub(super) fn start(program: Program) -> Result<Pool, HandlerError> {
-        let mut slots: [Mutex<Option<Process>>; PROCESSES_MAX] = Default::default();
-        *slots[0].get_mut() = Some(Process::start(&program)?);
+    pub(super) async fn start(program: Program) -> Result<Pool, HandlerError> {
+        let mut slots: Box<[Mutex<Option<Process>>; PROCESSES_MAX]> = Box::default();
+        *slots[0].get_mut() = Some(Process::start(&program).await?);
         Ok(Pool { program, slots, permits: Semaphore::new(PROCESSES_MAX + WAITING_MAX) })
     }
 
@@ -67,7 +68,7 @@ impl Call<'_> {
     pub(super) async fn run(self) {
         let outcome = match timeout(WAIT_TIMEOUT, self.pool.free_slot()).await {
             Ok(mut slot) => match self.run_in(&mut slot).await {
-                Outcome::Outdated(_) => self.run_in(&mut slot).await,
+                Outcome::NotRun(_) => self.run_in(&mut slot).await,
                 outcome => outcome,
             },
             Err(_) => Outcome::Throttled,
@@ -80,12 +81,17 @@ impl Call<'_> {
     async fn run_in(&self, slot: &mut Option<Process>) -> Outcome {
         let program = &self.pool.program;
         slot.take_if(|process| !process.is_current(program));
-        let mut process = match slot.take().map_or_else(|| Process::start(program), Ok) {
+        let process = match slot.take() {
+            Some(process) => Ok(process),
+            None => Process::start(program).await,
+        };
+        let mut process = match process {
             Ok(process) => process,
             Err(error) => return Outcome::crash("Runtime.InvalidEntrypoint", &error.to_string()),
         };
-        let outcome = process.invoke(&self.function, &self.event, program.timeout).await;
-        if !matches!(outcome, Outcome::Crashed(_) | Outcome::Outdated(_)) {
+        let invocation = program.invocation(&self.function, &self.event);
+        let outcome = process.invoke(&self.function, invocation).await;
+        if !matches!(outcome, Outcome::Crashed(_) | Outcome::NotRun(_)) {
             *slot = Some(process);
         }
         outcome

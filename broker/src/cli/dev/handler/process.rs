@@ -1,78 +1,61 @@
-//! One run of a program's interpreter. Its standard input is a socket, which carries lines of JSON.
+//! One run of a function's program, which gets its invocations from its own Runtime API.
 //!
-//! The runner first sends the outcome of loading the code, and then one outcome for each call. It
-//! exits when the socket closes, so it also ends if `posthorn dev` is killed.
+//! Invariant: the process and its children end with `posthorn dev`, even if that is killed.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::process::Stdio;
 use std::time::Duration;
 
+use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use posthorn_runtime::telemetry::Streams;
-use serde::Deserialize;
-use serde_json::json;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::UnixStream;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::unix::pipe;
-use tokio::process::Child;
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use super::outcome::Outcome;
 use super::program::Program;
+use super::runtime_api::{Invocation, Report, RuntimeApi};
 use crate::cli::print;
 
 /// Longer lines of output are split.
 const LINE_BYTES_MAX: u64 = 64 << 10;
-/// Twice Lambda's limit, because the outcome escapes the result again.
-const OUTCOME_BYTES_MAX: u64 = 12 << 20;
 /// As at Lambda, loading does not count towards a call's timeout.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(29);
-/// How long a process that has crashed may take to print its error.
+/// How long a process that has failed to load its code may take to print its error.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a result may take to arrive after its process has exited.
+const LAST_REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(super) struct Process {
     child: Child,
     /// It outlives the child if the function has started other programs.
     group: Option<Pid>,
-    socket: BufReader<UnixStream>,
+    _watchdog: Option<Child>,
+    api: RuntimeApi,
     version: u64,
-    is_loaded: bool,
-}
-
-/// The result of a call. A string is the body of the response.
-#[derive(Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Outcome {
-    Returned(String),
-    Failed(String),
-    /// The call failed, and the process cannot run another.
-    Crashed(String),
-    /// The function did not run, because a file that the process has loaded has changed.
-    Outdated(String),
-    /// There is no such function. The string lists those that exist.
-    Unknown(String),
-    /// The function did not run, because all processes were busy.
-    Throttled,
+    has_run: bool,
 }
 
 impl Process {
-    pub(super) fn start(program: &Program) -> io::Result<Process> {
+    pub(super) async fn start(program: &Program) -> io::Result<Process> {
+        program.code.unpack().await?;
         let version = program.code.version();
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        ours.set_nonblocking(true)?;
-        let socket = BufReader::new(UnixStream::from_std(ours)?);
+        let api = RuntimeApi::start().await?;
         let (writer, output) = pipe::pipe()?;
         let writer = writer.into_blocking_fd()?;
         let mut command = program.command();
-        command.stdin(OwnedFd::from(theirs)).stdout(writer.try_clone()?).stderr(writer);
+        command.env("AWS_LAMBDA_RUNTIME_API", api.address.to_string());
+        command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer);
         // Ctrl-C must not reach it, because the nodes still call `$disconnect`.
-        let child = command.process_group(0).spawn().map_err(|error| {
-            let name = command.as_std().get_program().display();
-            io::Error::other(format!("cannot start `{name}`, which must be in the PATH: {error}"))
-        })?;
+        command.process_group(0);
+        let child = command.spawn().map_err(|error| explain_start_failure(&command, &error))?;
         tokio::spawn(print_output(output, program.code.name.clone()));
         let group = child.id().map(|id| Pid::from_raw(id.cast_signed()));
-        Ok(Process { child, group, socket, version, is_loaded: false })
+        let watchdog = group.and_then(start_watchdog);
+        Ok(Process { child, group, _watchdog: watchdog, api, version, has_run: false })
     }
 
     /// Whether it is alive, and has the program's current code.
@@ -80,56 +63,67 @@ impl Process {
         matches!(self.child.try_wait(), Ok(None)) && self.version == program.code.version()
     }
 
-    pub(super) async fn invoke(&mut self, function: &str, event: &str, limit: Duration) -> Outcome {
-        if !self.is_loaded {
-            match timeout(LOAD_TIMEOUT, self.receive()).await {
-                Ok(Outcome::Returned(_)) => self.is_loaded = true,
-                Ok(failure) => return failure,
-                Err(_) => {
-                    return Outcome::crash("Sandbox.Timedout", "the code did not load in time");
-                }
+    pub(super) async fn invoke(&mut self, function: &str, invocation: Invocation) -> Outcome {
+        let limit = invocation.timeout;
+        match timeout(LOAD_TIMEOUT, self.deliver(invocation)).await {
+            Ok(Ok(())) => self.has_run = true,
+            // Some runtimes exit after they have reported a function's panic.
+            Ok(Err(Outcome::Crashed(error))) if self.has_run => return Outcome::NotRun(error),
+            Ok(Err(failure)) => return failure,
+            Err(_) => {
+                let message = "the code did not load in time, or does not use Lambda's Runtime API";
+                return timed_out(function, message);
             }
         }
-        let line = print::json_line(&json!([function, event, limit.as_secs()]));
-        // Recent releases of Node.js also end a line at these characters.
-        let line = line.replace('\u{2028}', "\\u2028").replace('\u{2029}', "\\u2029");
-        let exchange = async {
-            // If the process has ended, `receive` reports it.
-            let _ = self.socket.write_all(line.as_bytes()).await;
-            self.receive().await
-        };
-        timeout(limit, exchange).await.unwrap_or_else(|_| {
-            let remedy = "the limit is set by --env AWS_LAMBDA_FUNCTION_TIMEOUT=SECONDS";
-            let message = format!("Task timed out after {}.00 seconds: {remedy}", limit.as_secs());
-            // The node has usually given up by now, and logs only its own timeout.
-            print::warning(&format!("{function}: {message}"));
-            Outcome::crash("Sandbox.Timedout", &message)
-        })
+        match timeout(limit, self.next_report()).await {
+            Ok(Report::Finished(outcome)) => outcome,
+            Ok(Report::Ready(_)) => {
+                let message = "the runtime asked for another invocation without posting a result";
+                Outcome::crash("Runtime.InvalidResponse", message)
+            }
+            Err(_) => {
+                let remedy = "the limit is set by --env AWS_LAMBDA_FUNCTION_TIMEOUT=SECONDS";
+                let seconds = limit.as_secs();
+                timed_out(function, &format!("Task timed out after {seconds}.00 seconds: {remedy}"))
+            }
+        }
     }
 
-    async fn receive(&mut self) -> Outcome {
-        let mut line = Vec::new();
-        let mut limited = (&mut self.socket).take(OUTCOME_BYTES_MAX);
-        // After an error, the line is incomplete, as it is after an exit.
-        let _ = limited.read_until(b'\n', &mut line).await;
-        if limited.limit() == 0 {
-            return Outcome::crash("Function.ResponseSizeTooLarge", "the result exceeds 6 MiB");
+    /// Waits until the process asks for an invocation, and passes it this one.
+    async fn deliver(&mut self, mut invocation: Invocation) -> Result<(), Outcome> {
+        loop {
+            let request = match self.next_report().await {
+                Report::Ready(request) => request,
+                Report::Finished(failure) => {
+                    let _ = timeout(EXIT_TIMEOUT, self.child.wait()).await;
+                    return Err(failure);
+                }
+            };
+            match request.send(invocation) {
+                Ok(()) => return Ok(()),
+                // The request's connection has closed. The process may ask again.
+                Err(undelivered) => invocation = undelivered,
+            }
         }
-        let last_outcome = match serde_json::from_slice(&line) {
-            Ok(crash @ Outcome::Crashed(_)) => Some(crash),
-            Ok(outcome) => return outcome,
-            Err(_) => None,
+    }
+
+    /// Waits for the next request of the process. Its exit counts as a crash.
+    async fn next_report(&mut self) -> Report {
+        let status = tokio::select! {
+            Some(report) = self.api.reports.recv() => return report,
+            status = self.child.wait() => status,
         };
-        let status = timeout(EXIT_TIMEOUT, self.child.wait()).await.ok().and_then(Result::ok);
-        last_outcome.unwrap_or_else(|| {
-            let status = status.map_or_else(|| "killed".to_owned(), |status| status.to_string());
-            let text = format!("the handler stopped ({status}): see the output of `posthorn dev`");
-            Outcome::crash("Runtime.ExitError", &text)
-        })
+        let last_report = timeout(LAST_REPORT_TIMEOUT, self.api.reports.recv()).await;
+        if let Ok(Some(report @ Report::Finished(_))) = last_report {
+            return report;
+        }
+        let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+        let message = format!("the handler stopped ({status}): see the output of `posthorn dev`");
+        Report::Finished(Outcome::crash("Runtime.ExitError", &message))
     }
 }
 
-/// Also kills the programs that the function has started.
+/// Also kills the programs that the function has started, and the watchdog.
 impl Drop for Process {
     fn drop(&mut self) {
         if let Some(group) = self.group {
@@ -138,10 +132,37 @@ impl Drop for Process {
     }
 }
 
-impl Outcome {
-    pub(super) fn crash(kind: &str, message: &str) -> Outcome {
-        Outcome::Crashed(json!({ "errorType": kind, "errorMessage": message }).to_string())
+fn explain_start_failure(command: &Command, error: &io::Error) -> io::Error {
+    let name = command.as_std().get_program().display().to_string();
+    if !name.contains('/') {
+        let message = format!("cannot start `{name}`, which must be in the PATH: {error}");
+        return io::Error::other(message);
     }
+    let remedy = if error.raw_os_error() == Some(Errno::ENOEXEC as i32) {
+        "build it for this machine's system and processor, or begin a script with `#!`"
+    } else if error.kind() == io::ErrorKind::PermissionDenied {
+        "make it executable with `chmod +x`"
+    } else {
+        "check that it and its interpreter exist"
+    };
+    io::Error::other(format!("cannot start `{name}`: {error}: {remedy}"))
+}
+
+/// Starts a shell that kills a process group when `posthorn dev` ends, which closes its input.
+///
+/// Returns `None` on a system without a shell. A function then outlives a killed `posthorn dev`
+/// until it next calls the Runtime API.
+fn start_watchdog(group: Pid) -> Option<Child> {
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", "read -r line; kill -s KILL 0"]).process_group(group.as_raw());
+    shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    shell.spawn().ok()
+}
+
+/// Also prints the message, because the node has usually given up, and logs only its own timeout.
+fn timed_out(function: &str, message: &str) -> Outcome {
+    print::warning(&format!("{function}: {message}"));
+    Outcome::crash("Sandbox.Timedout", message)
 }
 
 /// Prints to standard error, because standard output may be JSON.

@@ -1,32 +1,41 @@
 // @ts-check
-// Runs Lambda functions for `posthorn dev`, one invocation at a time. The arguments are the file and, for --function, the handler.
-import { randomBytes, randomUUID } from "node:crypto";
-import { readFileSync, statSync } from "node:fs";
+// A client of Lambda's Runtime API that runs functions for `posthorn dev`, one invocation at a time.
+// The arguments are the file and, for --function, the handler.
+import { randomBytes } from "node:crypto";
+import { once as nextEvent } from "node:events";
+import { existsSync, readFileSync, statSync } from "node:fs";
 import http from "node:http";
 import https from "node:https";
-import { createRequire, syncBuiltinESMExports } from "node:module";
-import { Socket } from "node:net";
-import { basename } from "node:path";
-import { createInterface } from "node:readline";
+import Module, { createRequire, syncBuiltinESMExports } from "node:module";
+import { connect } from "node:net";
+import { basename, join } from "node:path";
 import { pathToFileURL, urlToHttpOptions } from "node:url";
 import { types } from "node:util";
 
 /** @typedef {(error?: unknown, result?: unknown) => void} Callback */
+/** @typedef {{ id: string, arn: string, deadline: number, traceId: string, event: string }} Invocation */
 
 const [file, setting] = process.argv.slice(2);
 const { env } = process;
 const require = createRequire(file);
-const channel = new Socket({ fd: 0 }).on("close", () => process.exit());
+const runtimeApi = new URL(`http://${env.AWS_LAMBDA_RUNTIME_API}`);
+// The function and its child processes must not take invocations.
+delete env.AWS_LAMBDA_RUNTIME_API;
+// A plain socket, because tracing and mocking libraries replace `http`, and a crash leaves no time for a request.
+const channel = connect({ host: runtimeApi.hostname, port: Number(runtimeApi.port), noDelay: true });
+await nextEvent(channel, "connect");
+channel.on("close", () => process.exit());
 /** @type {Map<string, number | undefined>} When each required file was last changed. */
 const changedAt = new Map();
 /** @type {(() => void) | undefined} */
 let onEmptyEventLoop;
 let isLoaded = false;
+/** @type {string | undefined} The path for an uncaught error. There is none between invocations. */
+let errorPath = "init/error";
 
 process.chdir(env.LAMBDA_TASK_ROOT ?? ".");
 env._HANDLER = setting ?? basename(file);
 env.AWS_EXECUTION_ENV = `AWS_Lambda_nodejs${parseInt(process.versions.node)}.x`;
-env.AWS_LAMBDA_LOG_GROUP_NAME = `/aws/lambda/${env.AWS_LAMBDA_FUNCTION_NAME}`;
 env.AWS_LAMBDA_LOG_STREAM_NAME = `${new Date().toISOString().slice(0, 10).replaceAll("-", "/")}/[$LATEST]${hex(16)}`;
 
 process.on("beforeExit", () => onEmptyEventLoop?.());
@@ -35,25 +44,83 @@ process.on("uncaughtExceptionMonitor", (error, origin) => {
   const isRejection = isLoaded && origin === "unhandledRejection";
   const isSyntax = !isLoaded && error instanceof SyntaxError;
   const kind = isRejection ? "Runtime.UnhandledPromiseRejection" : isSyntax && "Runtime.UserCodeSyntaxError";
-  send({ crashed: kind ? runtimeError(kind, String(error)) : describe(error) });
+  if (errorPath) send("POST", errorPath, kind ? runtimeError(kind, String(error)) : describe(error));
 });
 
 if (env.POSTHORN_DEV_EMULATOR) redirectAws(new URL(env.POSTHORN_DEV_EMULATOR), new URL(env.POSTHORN_DEV_NODE ?? ""));
+if (env.POSTHORN_DEV_LAYERS) importFromLayers(env.POSTHORN_DEV_LAYERS.split(":"));
 const functions = await load();
 isLoaded = true;
 hasChangedFile();
-send({ returned: "" });
-createInterface({ input: channel }).on("line", async (line) => {
-  const [name, event, timeoutSeconds] = JSON.parse(line);
-  if (hasChangedFile()) return send({ outdated: runtimeError("Runtime.Unknown", "a required file keeps changing") });
-  // The event loop can become empty only without the channel.
-  channel.unref();
-  const outcome = await invoke(name, event, Date.now() + timeoutSeconds * 1000);
-  onEmptyEventLoop = undefined;
-  channel.ref();
-  hasChangedFile();
-  send(outcome);
-});
+void serve();
+
+async function serve() {
+  for (;;) {
+    errorPath = undefined;
+    const invocation = await nextInvocation();
+    errorPath = `invocation/${invocation.id}/error`;
+    // The event loop can become empty only without the channel.
+    channel.unref();
+    const { kind, body, errorType } = await invoke(invocation);
+    onEmptyEventLoop = undefined;
+    channel.ref();
+    hasChangedFile();
+    errorPath = undefined;
+    send("POST", `invocation/${invocation.id}/${kind}`, body, errorType);
+    await receive();
+  }
+}
+
+/** @returns {Promise<Invocation>} */
+async function nextInvocation() {
+  send("GET", "invocation/next");
+  const { head, body } = await receive();
+  return {
+    id: header(head, "Lambda-Runtime-Aws-Request-Id"),
+    arn: header(head, "Lambda-Runtime-Invoked-Function-Arn"),
+    deadline: Number(header(head, "Lambda-Runtime-Deadline-Ms")),
+    traceId: header(head, "Lambda-Runtime-Trace-Id"),
+    event: body,
+  };
+}
+
+/**
+ * Lambda has the files of layers below /opt, and lets ES modules import their packages.
+ * @param {string[]} layers
+ */
+function importFromLayers(layers) {
+  const internals = /** @type {any} */ (Module);
+  const resolveFilename = internals._resolveFilename;
+  const folders = layers.map((layer) => (existsSync(join(layer, "nodejs")) ? join(layer, "nodejs") : layer));
+  const places = [...folders.map((folder) => ["/opt/nodejs", folder]), ...layers.map((layer) => ["/opt", layer])];
+  internals._resolveFilename = function (/** @type {string} */ name, /** @type {unknown[]} */ ...rest) {
+    for (const [prefix, folder] of places.filter(([prefix]) => `${name}/`.startsWith(`${prefix}/`))) {
+      try {
+        return resolveFilename.call(this, folder + name.slice(prefix.length), ...rest);
+      } catch {
+        // Another layer may have the file.
+      }
+    }
+    return resolveFilename.call(this, name, ...rest);
+  };
+  const hooks = `
+    const places = ${JSON.stringify(places.map(([prefix, folder]) => [`${prefix}/`, `${pathToFileURL(folder)}/`]))};
+    export async function resolve(name, context, next) {
+      const attempts = places.map(([prefix, url]) => [name.startsWith(prefix) ? url + name.slice(prefix.length) : name, url]);
+      const isRelative = name.startsWith(".");
+      let firstError;
+      for (const [specifier, parentURL] of [[name, context.parentURL], ...(isRelative ? [] : attempts)]) {
+        try {
+          return await next(specifier, { ...context, parentURL });
+        } catch (error) {
+          firstError ??= error;
+        }
+      }
+      throw firstError;
+    }`;
+  // Node.js has had this function since 18.19.
+  Module.register?.(`data:text/javascript,${encodeURIComponent(hooks)}`);
+}
 
 /**
  * Older SDKs ignore AWS_ENDPOINT_URL, and functions name Amazon's hosts themselves.
@@ -112,23 +179,34 @@ function hasChangedFile() {
   return changed.length > 0;
 }
 
-/** @param {string} name @param {string} event @param {number} deadline */
-async function invoke(name, event, deadline) {
+/**
+ * @param {Invocation} invocation
+ * @returns {Promise<{ kind: "response" | "error", body: string, errorType?: string }>}
+ */
+async function invoke(invocation) {
+  if (hasChangedFile()) {
+    return { kind: "error", errorType: "Posthorn.OutdatedCode", body: runtimeError("Runtime.Unknown", "a required file keeps changing") };
+  }
+  const name = invocation.arn.slice(invocation.arn.lastIndexOf(":") + 1);
   const handler = functions.get(name) ?? functions.get(name.replaceAll("-", "_"));
-  if (!handler) return { unknown: `${basename(file)} has no function \`${name}\`. It has: ${[...functions.keys()].join(", ") || "none"}` };
+  if (!handler) {
+    const body = `${basename(file)} has no function \`${name}\`. It has: ${[...functions.keys()].join(", ") || "none"}`;
+    return { kind: "error", errorType: "Posthorn.UnknownFunction", body };
+  }
   env.AWS_LAMBDA_FUNCTION_NAME = name;
   env.AWS_LAMBDA_LOG_GROUP_NAME = `/aws/lambda/${name}`;
-  env._X_AMZN_TRACE_ID = `Root=1-${Math.floor(Date.now() / 1000).toString(16)}-${hex(12)};Parent=${hex(8)};Sampled=0`;
+  env._X_AMZN_TRACE_ID = invocation.traceId;
   try {
-    return { returned: serialize(await call(handler, JSON.parse(event || "{}"), deadline)) };
+    return { kind: "response", body: serialize(await call(handler, invocation)) };
   } catch (error) {
     console.error(`${name} failed:`, remedyFor(error) ?? error);
-    return { failed: describe(error) };
+    return { kind: "error", body: describe(error) };
   }
 }
 
-/** @param {Function} handler @param {unknown} event @param {number} deadline */
-function call(handler, event, deadline) {
+/** @param {Function} handler @param {Invocation} invocation */
+function call(handler, invocation) {
+  const event = JSON.parse(invocation.event);
   return new Promise((resolve, reject) => {
     let isAnswered = false;
     /** @type {(answer: Callback) => Callback} Only the first answer counts. */
@@ -144,9 +222,9 @@ function call(handler, event, deadline) {
       else resolve(result);
     });
     const context = {
-      ...identify(),
+      ...identify(invocation),
       callbackWaitsForEmptyEventLoop: true,
-      getRemainingTimeInMillis: () => deadline - Date.now(),
+      getRemainingTimeInMillis: () => invocation.deadline - Date.now(),
       done,
       succeed: (/** @type {unknown} */ result) => done(null, result),
       fail: (/** @type {unknown} */ error) => done(error ?? "handled"),
@@ -164,15 +242,16 @@ function call(handler, event, deadline) {
   });
 }
 
-function identify() {
+/** @param {Invocation} invocation */
+function identify(invocation) {
   return {
     functionName: env.AWS_LAMBDA_FUNCTION_NAME,
     functionVersion: env.AWS_LAMBDA_FUNCTION_VERSION,
     memoryLimitInMB: env.AWS_LAMBDA_FUNCTION_MEMORY_SIZE,
     logGroupName: env.AWS_LAMBDA_LOG_GROUP_NAME,
     logStreamName: env.AWS_LAMBDA_LOG_STREAM_NAME,
-    invokedFunctionArn: `arn:aws:lambda:${env.AWS_REGION}:000000000000:function:${env.AWS_LAMBDA_FUNCTION_NAME}`,
-    awsRequestId: randomUUID(),
+    invokedFunctionArn: invocation.arn,
+    awsRequestId: invocation.id,
   };
 }
 
@@ -203,23 +282,55 @@ function remedyFor(error) {
   const [problem] = error.message.split("\n");
   const missing = /'(.+?)'/.exec(problem)?.[1] ?? "";
   const importer = error.requireStack?.[0] ?? / imported from (\/.+)/.exec(problem)?.[1] ?? file;
-  if (/^[./]/.test(missing)) return `cannot find \`${missing}\`, which ${importer} imports. If it is in a layer, copy it or correct the path`;
-  if (!/^@?aws-sdk(\/|$)/.test(missing)) return `cannot find the package \`${missing}\`: run \`npm install\` in ${process.cwd()}`;
+  if (/^[./]/.test(missing)) return `cannot find \`${missing}\`, which ${importer} imports. If it is in a layer, add --layer`;
+  const project = env.POSTHORN_DEV_PROJECT;
+  if (!/^@?aws-sdk(\/|$)/.test(missing)) {
+    const ownCode = "If it is your own code, add its --layer, or run the output of your bundler, such as the .zip file in .serverless";
+    return `cannot find the package \`${missing}\`: run \`npm install\` in ${project}. ${ownCode}`;
+  }
   // One command installs all the packages of the SDK that the file names.
   const packages = new Set(`'${missing}' ${readFileSync(importer, "utf8")}`.match(/(?<=["'])(@aws-sdk\/[\w-]+|aws-sdk)(?=["'/])/g));
-  return `Lambda includes the AWS SDK, but here you must install it: run \`npm install --save-dev ${[...packages].join(" ")}\` in ${process.cwd()}`;
+  return `Lambda includes the AWS SDK, but here you must install it: run \`npm install --save-dev ${[...packages].join(" ")}\` in ${project}`;
 }
 
 /** @param {string} kind @param {string} message @returns {never} */
 function stop(kind, message) {
   console.error(message);
-  send({ crashed: runtimeError(kind, message) });
+  send("POST", "init/error", runtimeError(kind, message));
   process.exit(1);
 }
 
-/** @param {object} outcome */
-function send(outcome) {
-  channel.write(JSON.stringify(outcome) + "\n");
+/** Sends a request to the Runtime API. @param {string} method @param {string} path */
+function send(method, path, body = "", errorType = "Unhandled") {
+  const head = [
+    `${method} /2018-06-01/runtime/${path} HTTP/1.1`,
+    `Host: ${runtimeApi.host}`,
+    `Content-Length: ${Buffer.byteLength(body)}`,
+    `Lambda-Runtime-Function-Error-Type: ${errorType}`,
+  ];
+  channel.write(`${head.join("\r\n")}\r\n\r\n${body}`);
+}
+
+/** Waits for a response of the Runtime API. @returns {Promise<{ head: string, body: string }>} */
+function receive() {
+  return new Promise((resolve) => {
+    let bytes = Buffer.alloc(0);
+    channel.on("data", function onData(/** @type {Buffer} */ chunk) {
+      bytes = Buffer.concat([bytes, chunk]);
+      const headEnd = bytes.indexOf("\r\n\r\n");
+      if (headEnd < 0) return;
+      const head = bytes.toString("utf8", 0, headEnd);
+      const body = bytes.subarray(headEnd + 4);
+      if (body.length < Number(header(head, "Content-Length"))) return;
+      channel.off("data", onData);
+      resolve({ head, body: body.toString() });
+    });
+  });
+}
+
+/** @param {string} head @param {string} name */
+function header(head, name) {
+  return head.split(`\r\n${name}: `)[1]?.split("\r\n")[0] ?? "";
 }
 
 /** @param {number} bytes */

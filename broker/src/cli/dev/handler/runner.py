@@ -1,4 +1,4 @@
-"""Runs Lambda functions for `posthorn dev`, one invocation at a time and on the main thread.
+"""A client of Lambda's Runtime API that runs functions for `posthorn dev`, one invocation at a time and on the main thread.
 
 The arguments are the file and, for --function, the handler.
 """
@@ -10,18 +10,16 @@ import importlib.util
 import json
 import logging
 import os
-import queue
 import re
 import socket
 import sys
-import threading
 import time
 import traceback
 import uuid
 from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 
@@ -29,22 +27,70 @@ class LambdaError(Exception):
     """An error of the runtime. The arguments are Lambda's `errorType` and a message."""
 
 
+class Invocation(NamedTuple):
+    request_id: str
+    function_arn: str
+    deadline_ms: int
+    trace_id: str
+    event: bytes
+
+
+class RuntimeApi:
+    """Uses a plain socket, because tracing and mocking libraries replace `http.client`."""
+
+    def __init__(self, address: str) -> None:
+        host, port = address.split(":")
+        self.address = address
+        self.socket = socket.create_connection((host, int(port)))
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.reader = self.socket.makefile("rb")
+
+    def next_invocation(self) -> Invocation:
+        headers, event = self.request("GET", "invocation/next")
+        return Invocation(
+            request_id=headers["Lambda-Runtime-Aws-Request-Id"],
+            function_arn=headers["Lambda-Runtime-Invoked-Function-Arn"],
+            deadline_ms=int(headers["Lambda-Runtime-Deadline-Ms"]),
+            trace_id=headers["Lambda-Runtime-Trace-Id"],
+            event=event,
+        )
+
+    def request(self, method: str, path: str, text: str = "", error_type: str = "Unhandled") -> tuple[dict[str, str], bytes]:
+        """Returns the headers and the body of the response."""
+        body = text.encode(errors="replace")
+        head = [
+            f"{method} /2018-06-01/runtime/{path} HTTP/1.1",
+            f"Host: {self.address}",
+            f"Content-Length: {len(body)}",
+            f"Lambda-Runtime-Function-Error-Type: {error_type}",
+        ]
+        self.socket.sendall("\r\n".join(head).encode() + b"\r\n\r\n" + body)
+        if not self.reader.readline():
+            # `posthorn dev` has ended.
+            os._exit(0)
+        headers = {}
+        for line in iter(lambda: self.reader.readline().strip(), b""):
+            name, value = line.decode().split(": ", 1)
+            headers[name] = value
+        return headers, self.reader.read(int(headers["Content-Length"]))
+
+
 class LambdaContext:
-    def __init__(self, timeout_s: int) -> None:
+    def __init__(self, invocation: Invocation) -> None:
         self.function_name = os.environ.get("AWS_LAMBDA_FUNCTION_NAME")
         self.function_version = os.environ.get("AWS_LAMBDA_FUNCTION_VERSION")
         self.memory_limit_in_mb = os.environ.get("AWS_LAMBDA_FUNCTION_MEMORY_SIZE")
         self.log_group_name = os.environ.get("AWS_LAMBDA_LOG_GROUP_NAME")
         self.log_stream_name = os.environ.get("AWS_LAMBDA_LOG_STREAM_NAME")
-        self.invoked_function_arn = f"arn:aws:lambda:{os.environ.get('AWS_REGION')}:000000000000:function:{self.function_name}"
-        self.aws_request_id = str(uuid.uuid4())
+        self.invoked_function_arn = invocation.function_arn
+        self.aws_request_id = invocation.request_id
         self.identity = SimpleNamespace(cognito_identity_id=None, cognito_identity_pool_id=None)
         self.client_context = None
         self.tenant_id = None
-        self._deadline = time.monotonic() + timeout_s
+        self._deadline_ms = invocation.deadline_ms
 
     def get_remaining_time_in_millis(self) -> int:
-        return max(0, int((self._deadline - time.monotonic()) * 1000))
+        return max(0, self._deadline_ms - int(time.time() * 1000))
 
     def w3c(self) -> dict[str, str]:
         """The caller's trace context. Local invocations have none."""
@@ -55,48 +101,33 @@ class LambdaContext:
 
 
 def main(file: Path, setting: str | None = None) -> None:
-    channel = socket.socket(fileno=os.dup(0))
-    calls: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-    threading.Thread(target=receive, args=(channel, calls), daemon=True).start()
+    # The function and its child processes must not take invocations.
+    api = RuntimeApi(os.environ.pop("AWS_LAMBDA_RUNTIME_API"))
     prepare(setting or file.name)
     try:
         if "POSTHORN_DEV_EMULATOR" in os.environ:
             redirect_aws(os.environ["POSTHORN_DEV_EMULATOR"], os.environ["POSTHORN_DEV_NODE"])
         functions = load_handler(setting) if setting else load_file(file)
     except Exception as error:
-        send(channel, {"crashed": report("loading", as_load_error(error), "")})
+        api.request("POST", "init/error", report("loading", as_load_error(error), ""))
         os._exit(1)
-    send(channel, {"returned": ""})
     while True:
-        name, event, timeout_s = json.loads(calls.get())
+        invocation = api.next_invocation()
+        name = invocation.function_arn.rsplit(":", 1)[1]
         handler = functions.get(name) or functions.get(name.replace("-", "_"))
         if handler:
-            send(channel, invoke(handler, name, event, timeout_s))
+            kind, body = invoke(handler, name, invocation)
+            api.request("POST", f"invocation/{invocation.request_id}/{kind}", body)
         else:
-            send(channel, {"unknown": f"{file.name} has no function `{name}`. It has: {', '.join(functions) or 'none'}"})
-
-
-def receive(channel: socket.socket, calls: queue.SimpleQueue[bytes]) -> None:
-    """Has its own thread, so that the process ends with `posthorn dev` even during an invocation."""
-    try:
-        for line in channel.makefile("rb"):
-            calls.put(line)
-    finally:
-        os._exit(0)
-
-
-def send(channel: socket.socket, outcome: dict[str, str]) -> None:
-    channel.sendall(json.dumps(outcome, ensure_ascii=False).encode(errors="replace") + b"\n")
+            body = f"{file.name} has no function `{name}`. It has: {', '.join(functions) or 'none'}"
+            api.request("POST", f"invocation/{invocation.request_id}/error", body, "Posthorn.UnknownFunction")
 
 
 def prepare(setting: str) -> None:
-    # The function and its child processes must not read the calls.
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.chdir(os.environ["LAMBDA_TASK_ROOT"])
     sys.path.insert(0, os.getcwd())
     os.environ["_HANDLER"] = setting
     os.environ["AWS_EXECUTION_ENV"] = f"AWS_Lambda_python3.{sys.version_info.minor}"
-    os.environ["AWS_LAMBDA_LOG_GROUP_NAME"] = f"/aws/lambda/{os.environ['AWS_LAMBDA_FUNCTION_NAME']}"
     os.environ["AWS_LAMBDA_LOG_STREAM_NAME"] = f"{time.strftime('%Y/%m/%d')}/[$LATEST]{uuid.uuid4().hex}"
     # As at Lambda, the root logger already has a handler.
     logging.basicConfig()
@@ -163,18 +194,18 @@ def remedy_for(error: Exception) -> str | None:
     install = f"{sys.executable} -m pip install"
     if error.name in ("boto3", "botocore"):
         return f"Lambda includes boto3, but here you must install it: run `{install} boto3`"
-    return f"cannot find the module `{error.name}`: check FOLDER, or install the function's packages with `{install}`"
+    return f"cannot find the module `{error.name}`: check FOLDER, add its --layer, or install the function's packages with `{install}`"
 
 
-def invoke(handler: Any, name: str, event: str, timeout_s: int) -> dict[str, str]:
+def invoke(handler: Any, name: str, invocation: Invocation) -> tuple[str, str]:
+    """Returns `response` or `error`, and the body."""
     os.environ["AWS_LAMBDA_FUNCTION_NAME"] = name
     os.environ["AWS_LAMBDA_LOG_GROUP_NAME"] = f"/aws/lambda/{name}"
-    os.environ["_X_AMZN_TRACE_ID"] = f"Root=1-{int(time.time()):x}-{os.urandom(12).hex()};Parent={os.urandom(8).hex()};Sampled=0"
-    context = LambdaContext(timeout_s)
+    os.environ["_X_AMZN_TRACE_ID"] = invocation.trace_id
     try:
-        return {"returned": serialize(handler(json.loads(event or "{}"), context))}
+        return "response", serialize(handler(json.loads(invocation.event), LambdaContext(invocation)))
     except Exception as error:
-        return {"failed": report(name, error, context.aws_request_id)}
+        return "error", report(name, error, invocation.request_id)
 
 
 def serialize(result: object) -> str:

@@ -1,0 +1,181 @@
+//! The environment variables of a function.
+//!
+//! They have levels: inherited variables, defaults, the cluster's variables, `--env` and
+//! `--function-env`. A later level overrides an earlier one. The folders of layers are added last.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
+use std::{env, io};
+
+use super::arguments::Variable;
+use super::code::{Code, Runtime};
+use super::source::entries_of;
+use super::{HandlerArguments, Surroundings};
+use crate::cli::dev::trust;
+
+/// A level that sets one of the first two replaces them all. SDKs disagree on which would win.
+const CREDENTIALS: [&str; 6] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_PROFILE",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_SECURITY_TOKEN",
+    "AWS_DEFAULT_PROFILE",
+];
+const REGIONS: [&str; 2] = ["AWS_REGION", "AWS_DEFAULT_REGION"];
+const DEFAULTS: [(&str, &str); 8] = [
+    ("AWS_LAMBDA_FUNCTION_VERSION", "$LATEST"),
+    ("AWS_LAMBDA_FUNCTION_MEMORY_SIZE", "128"),
+    ("AWS_LAMBDA_INITIALIZATION_TYPE", "on-demand"),
+    ("AWS_EC2_METADATA_DISABLED", "true"),
+    ("AWS_SDK_JS_NODE_VERSION_SUPPORT_WARNING_DISABLED", "true"),
+    // Python's cache misses a second change within one second.
+    ("PYTHONDONTWRITEBYTECODE", "1"),
+    ("PYTHONUNBUFFERED", "1"),
+    ("TZ", "UTC"),
+];
+
+pub(super) struct Environment(BTreeMap<OsString, OsString>);
+
+impl Environment {
+    /// Also writes the certificates that the function trusts into the cluster's folder.
+    pub(super) fn new(
+        code: &Code,
+        options: &HandlerArguments,
+        surroundings: &Surroundings<'_>,
+    ) -> io::Result<Environment> {
+        let mut environment = Environment(env::vars_os().collect());
+        environment.set_defaults(code);
+        environment.set_network(code.runtime, surroundings)?;
+        environment.apply(&surroundings.variables);
+        environment.apply(&options.env);
+        environment.apply(&options.variables_of(&code.name));
+        for layer in code.layers.iter().rev() {
+            environment.add_layer(code.runtime, &layer.root);
+        }
+        Ok(environment)
+    }
+
+    pub(super) fn variables(&self) -> &BTreeMap<OsString, OsString> {
+        &self.0
+    }
+
+    /// The value of a variable, unless it is empty.
+    pub(super) fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(OsStr::new(key))?.to_str().filter(|value| !value.is_empty())
+    }
+
+    fn set_defaults(&mut self, code: &Code) {
+        self.remove(|key| key.starts_with("AWS_CONTAINER_CREDENTIALS_"));
+        let region = REGIONS.iter().find_map(|key| self.get(key)).unwrap_or("us-east-1");
+        self.apply(&[("AWS_REGION".to_owned(), region.to_owned())]);
+        self.0.extend(DEFAULTS.map(|(key, value)| (key.into(), value.into())));
+        self.set("_HANDLER", code.handler.as_ref().unwrap_or(&code.name));
+        self.set("AWS_LAMBDA_FUNCTION_NAME", &code.name);
+        self.set("AWS_LAMBDA_LOG_GROUP_NAME", format!("/aws/lambda/{}", code.name));
+        self.set("AWS_LAMBDA_LOG_STREAM_NAME", "local");
+        self.set("LAMBDA_TASK_ROOT", &code.source.root);
+        self.set("POSTHORN_DEV_PROJECT", code.source.project());
+        self.append_path("NODE_PATH", &code.source.root);
+        // Nodes accept any key. This one also keeps the SDKs away from the default profile.
+        if CREDENTIALS[..2].iter().all(|key| self.get(key).is_none()) {
+            self.set("AWS_ACCESS_KEY_ID", "posthorn-dev");
+            self.set("AWS_SECRET_ACCESS_KEY", "posthorn-dev");
+        }
+    }
+
+    /// Lets the function reach the nodes directly, and trust their certificate.
+    fn set_network(&mut self, runtime: Runtime, surroundings: &Surroundings<'_>) -> io::Result<()> {
+        let bundle_variables: &[&str] = match runtime {
+            Runtime::Node => &["NODE_EXTRA_CA_CERTS"],
+            Runtime::Python => &["AWS_CA_BUNDLE"],
+            // Java gets its trust store as an argument.
+            Runtime::Java => &[],
+            Runtime::Executable => &["AWS_CA_BUNDLE", "NODE_EXTRA_CA_CERTS", "SSL_CERT_FILE"],
+        };
+        for variable in bundle_variables {
+            self.set(variable, trust::write_bundle(surroundings.folder, variable)?);
+        }
+
+        let local_hosts = format!("localhost,127.0.0.1,{}", surroundings.ip);
+        // The runners of scripts redirect calls of Amazon's hosts themselves.
+        let is_script = matches!(runtime, Runtime::Node | Runtime::Python);
+        if !is_script && let Some(proxy) = surroundings.aws_proxy {
+            for variable in ["https_proxy", "HTTPS_PROXY"] {
+                self.set(variable, format!("http://{}", proxy.address));
+            }
+            self.set("no_proxy", &local_hosts);
+            self.set("NO_PROXY", &local_hosts);
+            return Ok(());
+        }
+        let direct = self.get("no_proxy").or_else(|| self.get("NO_PROXY")).unwrap_or_default();
+        if direct != "*" {
+            self.set("no_proxy", format!("{local_hosts},{direct}"));
+        }
+        Ok(())
+    }
+
+    /// Also removes the earlier variables that an SDK would prefer to those of the level.
+    fn apply(&mut self, level: &[Variable]) {
+        // An empty key only hides the dummy key, so that the user's profile applies.
+        for (key, value) in level.iter().filter(|(_, value)| !value.is_empty()) {
+            if CREDENTIALS[..2].contains(&&**key) {
+                self.remove(|key| CREDENTIALS.contains(&key));
+            } else if key == "AWS_ENDPOINT_URL" {
+                self.remove(|key| key.starts_with("AWS_ENDPOINT_URL_"));
+                self.remove(|key| key == "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS");
+            } else if REGIONS.contains(&&**key) {
+                self.0.extend(REGIONS.map(|key| (key.into(), value.into())));
+            }
+        }
+        self.0.extend(level.iter().map(|(key, value)| (key.into(), value.into())));
+    }
+
+    /// Adds the folders of a layer that Lambda searches below `/opt`.
+    fn add_layer(&mut self, runtime: Runtime, layer: &Path) {
+        self.append_path("POSTHORN_DEV_LAYERS", layer);
+        self.append_path("PATH", &layer.join("bin"));
+        self.append_path("LD_LIBRARY_PATH", &layer.join("lib"));
+        match runtime {
+            Runtime::Node => {
+                self.append_path(
+                    "NODE_PATH",
+                    &language_folder(layer, "nodejs").join("node_modules"),
+                );
+            }
+            Runtime::Python => {
+                let python = language_folder(layer, "python");
+                for version in entries_of(&python.join("lib")) {
+                    self.append_path("PYTHONPATH", &version.join("site-packages"));
+                }
+                self.append_path("PYTHONPATH", &python);
+            }
+            // Java's class path is an argument.
+            Runtime::Java | Runtime::Executable => (),
+        }
+    }
+
+    fn append_path(&mut self, key: &str, folder: &Path) {
+        let list = self.0.entry(key.into()).or_default();
+        if !list.is_empty() {
+            list.push(":");
+        }
+        list.push(folder);
+    }
+
+    fn set(&mut self, key: &str, value: impl Into<OsString>) {
+        self.0.insert(key.into(), value.into());
+    }
+
+    fn remove(&mut self, matches: impl Fn(&str) -> bool) {
+        self.0.retain(|key, _| !key.to_str().is_some_and(&matches));
+    }
+}
+
+/// A layer's folder for a language. Without one, it is the layer itself, which `sam build` would
+/// move there.
+fn language_folder(layer: &Path, language: &str) -> PathBuf {
+    let folder = layer.join(language);
+    if folder.is_dir() { folder } else { layer.to_owned() }
+}

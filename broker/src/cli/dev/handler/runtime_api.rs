@@ -1,0 +1,203 @@
+//! Serves Lambda's Runtime API to one process. The process asks for its next invocation, runs it,
+//! and posts the result.
+//!
+//! Runtime clients know only a host and a port, so the paths cannot be secret. Instead, requests of
+//! browsers are rejected by their headers.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_TYPE, HOST, ORIGIN};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{HeaderMap, Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use posthorn_base::clock::epoch_ms;
+use serde_json::json;
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::outcome::Outcome;
+use super::{PAYLOAD_BYTES_MAX, RETRY_PAUSE, response};
+use crate::cli::init;
+
+/// Further connections wait until one has closed.
+const CONNECTIONS_MAX: usize = 16;
+/// Further requests wait. A correct process is at most two requests ahead.
+const REPORTS_MAX: usize = 4;
+const ERROR_TYPE: &str = "lambda-runtime-function-error-type";
+/// Error types with which Posthorn's own runners say that they have not run the function.
+const UNKNOWN_FUNCTION: &str = "Posthorn.UnknownFunction";
+const OUTDATED_CODE: &str = "Posthorn.OutdatedCode";
+
+/// The server of one process. It stops when it is dropped.
+pub(super) struct RuntimeApi {
+    pub address: SocketAddr,
+    pub reports: mpsc::Receiver<Report>,
+    _server: AbortOnDropHandle<()>,
+}
+
+/// The meaning of a process's request.
+pub(super) enum Report {
+    /// It waits for an invocation.
+    Ready(oneshot::Sender<Invocation>),
+    /// It has finished its invocation, or has failed to load its code.
+    Finished(Outcome),
+}
+
+/// One call of a function, as the process receives it.
+pub(super) struct Invocation {
+    pub function_arn: String,
+    pub event: String,
+    pub timeout: Duration,
+}
+
+struct Server {
+    address: SocketAddr,
+    reports: mpsc::Sender<Report>,
+    /// The request ID of the invocation that has no result yet.
+    running: Mutex<Option<String>>,
+}
+
+impl RuntimeApi {
+    pub(super) async fn start() -> io::Result<RuntimeApi> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let address = listener.local_addr()?;
+        let (sender, reports) = mpsc::channel(REPORTS_MAX);
+        let server = Server { address, reports: sender, running: Mutex::new(None) };
+        let server = AbortOnDropHandle::new(tokio::spawn(server.serve(listener)));
+        Ok(RuntimeApi { address, reports, _server: server })
+    }
+}
+
+impl Server {
+    async fn serve(self, listener: TcpListener) {
+        let service = service_fn(|request| self.answer(request));
+        let mut http = http1::Builder::new();
+        // Lambda writes `Lambda-Runtime-Aws-Request-Id`, and some clients rely on that case.
+        http.title_case_headers(true);
+        let mut connections = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                    let Ok((socket, _)) = accepted else {
+                        tokio::time::sleep(RETRY_PAUSE).await;
+                        continue;
+                    };
+                    // Without this option, responses are only slower.
+                    let _ = socket.set_nodelay(true);
+                    connections.push(http.serve_connection(TokioIo::new(socket), service));
+                }
+                // The process reports a broken connection.
+                Some(_) = connections.next() => (),
+            }
+        }
+    }
+
+    async fn answer(&self, request: Request<Incoming>) -> Result<Response<String>, Infallible> {
+        let (head, body) = request.into_parts();
+        if self.is_from_browser(&head.headers) {
+            return Ok(rejection(StatusCode::FORBIDDEN, "Forbidden", "only the function may call"));
+        }
+        let path = head.uri.path().strip_prefix("/2018-06-01/runtime/").unwrap_or_default();
+        let segments: Vec<_> = path.split('/').collect();
+        Ok(match (&head.method, &segments[..]) {
+            (&Method::GET, ["invocation", "next"]) => match self.next_invocation().await {
+                Ok(response) => response,
+                Err(error) => {
+                    rejection(StatusCode::INTERNAL_SERVER_ERROR, "ServerError", &error.to_string())
+                }
+            },
+            (&Method::POST, ["invocation", id, "response"]) => {
+                self.finish(Some(id), body, Outcome::Returned).await
+            }
+            (&Method::POST, ["invocation", id, "error"]) => {
+                let outcome = match head.headers.get(ERROR_TYPE) {
+                    Some(kind) if kind == UNKNOWN_FUNCTION => Outcome::Unknown,
+                    Some(kind) if kind == OUTDATED_CODE => Outcome::NotRun,
+                    _ => Outcome::Failed,
+                };
+                self.finish(Some(id), body, outcome).await
+            }
+            (&Method::POST, ["init", "error"]) => self.finish(None, body, Outcome::Crashed).await,
+            _ => rejection(StatusCode::NOT_FOUND, "NotFound", "the Runtime API has no such call"),
+        })
+    }
+
+    /// A page that uses DNS rebinding sends its own name as the host.
+    fn is_from_browser(&self, headers: &HeaderMap) -> bool {
+        let has_other_host =
+            headers.get(HOST).is_some_and(|host| *host != self.address.to_string());
+        has_other_host || headers.contains_key(ORIGIN) || headers.contains_key("sec-fetch-site")
+    }
+
+    async fn next_invocation(&self) -> io::Result<Response<String>> {
+        let (sender, receiver) = oneshot::channel();
+        self.reports.send(Report::Ready(sender)).await.map_err(io::Error::other)?;
+        let invocation = receiver.await.map_err(io::Error::other)?;
+
+        let digits = init::random()?;
+        let id = [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-");
+        let now_ms = epoch_ms();
+        let trace_id = format!(
+            "Root=1-{:08x}-{};Parent={};Sampled=0",
+            now_ms / 1000,
+            &digits[..24],
+            &digits[48..]
+        );
+        *self.running.lock() = Some(id.clone());
+        Response::builder()
+            .header(CONTENT_TYPE, "application/json")
+            .header("lambda-runtime-aws-request-id", id)
+            .header("lambda-runtime-deadline-ms", now_ms + invocation.timeout.as_secs() * 1000)
+            .header("lambda-runtime-invoked-function-arn", invocation.function_arn)
+            .header("lambda-runtime-trace-id", trace_id)
+            .body(invocation.event)
+            .map_err(io::Error::other)
+    }
+
+    /// Reports the result of the invocation with this request ID. `None` stands for the loading.
+    async fn finish(
+        &self,
+        id: Option<&str>,
+        body: Incoming,
+        outcome_of: fn(String) -> Outcome,
+    ) -> Response<String> {
+        if self.running.lock().as_deref() != id {
+            let message = "this invocation is not running";
+            return rejection(StatusCode::BAD_REQUEST, "InvalidRequestID", message);
+        }
+        let (outcome, response) = match Limited::new(body, PAYLOAD_BYTES_MAX).collect().await {
+            Ok(body) => (
+                outcome_of(String::from_utf8_lossy(&body.to_bytes()).into_owned()),
+                response(StatusCode::ACCEPTED, json!({ "status": "OK" }).to_string()),
+            ),
+            Err(error) if error.is::<LengthLimitError>() => {
+                let message = "the result exceeds 6 MiB";
+                (
+                    Outcome::crash("Function.ResponseSizeTooLarge", message),
+                    rejection(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge", message),
+                )
+            }
+            Err(error) => {
+                return rejection(StatusCode::BAD_REQUEST, "InvalidRequest", &error.to_string());
+            }
+        };
+        *self.running.lock() = None;
+        // This fails only while the process is being killed.
+        let _ = self.reports.send(Report::Finished(outcome)).await;
+        response
+    }
+}
+
+fn rejection(status: StatusCode, kind: &str, message: &str) -> Response<String> {
+    response(status, json!({ "errorType": kind, "errorMessage": message }).to_string())
+}

@@ -1,0 +1,168 @@
+//! The files of a function or a layer: a folder, or an archive that is unpacked as Lambda does it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::SystemTime;
+use std::{fs, io};
+
+use tokio::process::Command;
+
+use super::HandlerError;
+
+/// Limits the search for changed code, which precedes each call.
+const ENTRIES_MAX: usize = 2000;
+const SKIPPED_FOLDERS: [&str; 3] = ["node_modules", "site-packages", "target"];
+const ARCHIVES: [&str; 2] = ["zip", "jar"];
+/// The cluster's folder for unpacked archives.
+const UNPACKED: &str = "code";
+
+/// Opens sources, so that functions with the same archive share one unpacked copy.
+pub(super) struct Sources {
+    folder: PathBuf,
+    by_path: BTreeMap<PathBuf, Arc<Source>>,
+}
+
+pub(super) struct Source {
+    /// The folder or the archive that the user has named.
+    pub path: PathBuf,
+    /// The folder with the files.
+    pub root: PathBuf,
+    /// The time of the archive's last change before it was unpacked.
+    unpacked: parking_lot::Mutex<Option<SystemTime>>,
+    /// Held while the archive is being unpacked.
+    unpacking: tokio::sync::Mutex<()>,
+}
+
+impl Sources {
+    /// `cluster_folder` must be absolute.
+    pub(super) fn new(cluster_folder: &Path) -> Sources {
+        Sources { folder: cluster_folder.join(UNPACKED), by_path: BTreeMap::new() }
+    }
+
+    pub(super) async fn open(&mut self, path: &Path) -> Result<Arc<Source>, HandlerError> {
+        let path = path.canonicalize().map_err(HandlerError::at(path))?;
+        if let Some(source) = self.by_path.get(&path) {
+            return Ok(source.clone());
+        }
+        let root = if path.is_dir() {
+            path.clone()
+        } else if has_extension(&path, &ARCHIVES) {
+            self.folder.join(self.by_path.len().to_string()).join("task")
+        } else {
+            return Err(HandlerError::NotASource(path));
+        };
+        let source = Arc::new(Source {
+            path: path.clone(),
+            root,
+            unpacked: parking_lot::Mutex::default(),
+            unpacking: tokio::sync::Mutex::default(),
+        });
+        source.unpack().await?;
+        self.by_path.insert(path, source.clone());
+        Ok(source)
+    }
+}
+
+impl Source {
+    /// The folder in which the user installs packages with npm.
+    pub(super) fn project(&self) -> &Path {
+        if !self.is_archive() {
+            return &self.root;
+        }
+        let project = self.path.ancestors().find(|folder| folder.join("package.json").is_file());
+        project.or(self.path.parent()).unwrap_or(&self.root)
+    }
+
+    /// Unpacks the archive, unless its current version is unpacked. Does nothing for a folder.
+    pub(super) async fn unpack(&self) -> io::Result<()> {
+        if !self.is_archive() {
+            return Ok(());
+        }
+        let _unpacking = self.unpacking.lock().await;
+        let modified = modified(&self.path);
+        if modified.is_some() && *self.unpacked.lock() == modified {
+            return Ok(());
+        }
+        *self.unpacked.lock() = None;
+        self.replace_files().await.map_err(|error| {
+            io::Error::other(format!("cannot unpack {}: {error}", self.path.display()))
+        })?;
+        *self.unpacked.lock() = modified;
+        Ok(())
+    }
+
+    /// Changes with the archive, or with the folder's files that have one of these extensions.
+    pub(super) fn version(&self, extensions: &[&str]) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        if self.is_archive() {
+            modified(&self.path).hash(&mut hasher);
+            return hasher.finish();
+        }
+        let mut folders = VecDeque::from([self.root.clone()]);
+        let mut budget = ENTRIES_MAX;
+        while let Some(folder) = folders.pop_front() {
+            for entry in fs::read_dir(folder).into_iter().flatten().flatten().take(budget) {
+                budget -= 1;
+                let name = entry.file_name().display().to_string();
+                if name.starts_with('.') || SKIPPED_FOLDERS.contains(&&*name) {
+                    continue;
+                }
+                if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                    folders.push_back(entry.path());
+                } else if has_extension(&entry.path(), extensions) {
+                    entry.metadata().and_then(|file| file.modified()).ok().hash(&mut hasher);
+                }
+            }
+        }
+        hasher.finish()
+    }
+
+    fn is_archive(&self) -> bool {
+        self.root != self.path
+    }
+
+    async fn replace_files(&self) -> io::Result<()> {
+        let parent = self.root.parent().unwrap_or(&self.root);
+        if parent.exists() {
+            tokio::fs::remove_dir_all(parent).await?;
+        }
+        fs::create_dir_all(&self.root)?;
+        // A bundle lacks the AWS SDK, which Lambda provides. Node.js finds the project's copy here.
+        symlink(self.project().join("node_modules"), parent.join("node_modules"))?;
+
+        let mut unzip = Command::new("unzip");
+        unzip.args(["-q", "-o"]).arg(&self.path).arg("-d").arg(&self.root);
+        let output = unzip.stdin(Stdio::null()).kill_on_drop(true).output().await;
+        let output = output.map_err(|error| {
+            io::Error::other(format!("cannot start `unzip`, which must be in the PATH: {error}"))
+        })?;
+        // The status 1 stands for warnings.
+        if matches!(output.status.code(), Some(0 | 1)) {
+            return Ok(());
+        }
+        let printed = String::from_utf8_lossy(&output.stderr);
+        let words: Vec<_> = printed.split_whitespace().collect();
+        Err(io::Error::other(format!("unzip failed ({}): {:.200}", output.status, words.join(" "))))
+    }
+}
+
+/// When a file was last changed. `None` if it does not exist.
+pub(super) fn modified(file: &Path) -> Option<SystemTime> {
+    fs::metadata(file).and_then(|file| file.modified()).ok()
+}
+
+pub(super) fn has_extension(file: &Path, extensions: &[&str]) -> bool {
+    file.extension().is_some_and(|extension| extensions.iter().any(|known| extension == *known))
+}
+
+/// The paths in a folder, in order. Empty if it cannot be read.
+pub(super) fn entries_of(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
+    paths.sort();
+    paths
+}
