@@ -36,6 +36,10 @@ impl PatternTable {
     pub(super) fn build(dfa: &DFA, steps_max: usize) -> Option<PatternTable> {
         let classes = *dfa.byte_classes();
         let columns = classes.alphabet_len();
+        // A DFA seldom has fewer than half the states of its pattern, so the attempt is wasted.
+        if dfa.get_nfa().states().len() / 2 * columns > TRANSITIONS_MAX {
+            return None;
+        }
         let mut cache = dfa.create_cache();
         let start = dfa.start_state(&mut cache, &start::Config::new().anchored(Anchored::No));
         let start = start.ok().filter(|start| !start.is_tagged())?;
