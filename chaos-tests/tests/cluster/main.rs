@@ -55,6 +55,7 @@ mod machines;
 mod membership;
 mod memory;
 mod messages;
+mod mock_templates;
 mod mutants;
 mod node_identity;
 mod observed;

@@ -132,6 +132,24 @@ fn ordinary_templates_succeed_at_a_cost_in_proportion_to_the_message() {
     });
 }
 
+#[test]
+fn loops_over_lists_of_words_fit_the_default_budget() {
+    // Each case has the number of words, the loop's body, and the repetitions of the text.
+    let cases = [
+        (200, "#if($text.toLowerCase().contains($word))x#end", 1000),
+        (25, r#"#set($v = $text.replaceAll("(?i)(^|[^\p{L}])${word}([^\p{L}]|$)", "*"))"#, 200),
+        (50, r#"#if($text.matches("(?is).*\b$word\b.*"))x#end"#, 5000),
+    ];
+    check(1, cases.map(Just), |(words, body, repetitions)| {
+        let words: Vec<_> = (0..*words).map(|number| format!("banned{number}")).collect();
+        let text = format!("#set($text = $input.body)#foreach($word in {words:?}){body}#end");
+        let template = Template::parse(&text).expect("the template is valid");
+        let message = "Your parcel arrives today ".repeat(*repetitions) + "🙂";
+        let (rendered, _) = render(&template, &message, Limits::default());
+        rendered.map(drop).map_err(|error| error.to_string())
+    });
+}
+
 fn render(template: &Template, body: &str, limits: Limits) -> (Result<String, RenderError>, Cost) {
     let source = Source {
         body,
