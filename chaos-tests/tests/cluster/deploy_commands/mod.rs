@@ -2,6 +2,7 @@
 
 mod lost_answers;
 mod previews;
+mod templates;
 
 use std::os::unix::fs::PermissionsExt as _;
 
