@@ -12,7 +12,7 @@
 //! API Gateway's documentation refers. Filters, scripts, slices, unions and functions are rejected:
 //! routes are selected by scalars.
 
-use posthorn_types::json::{self, Key, Kind};
+use posthorn_types::json::{self, Key};
 
 use crate::budget::{Budget, OverBudget};
 use crate::route::document::{Document, NodeId};
@@ -33,8 +33,7 @@ pub struct JsonPath {
 /// The values that a path selects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Selection {
-    /// A definite path that selects nothing, or any path whose definite beginning does not fit the
-    /// document. As in Jayway's implementation, an index beyond the end of an array does fit.
+    /// A definite path that selects nothing.
     Missing,
     /// The value of a definite path.
     One(NodeId),
@@ -134,13 +133,6 @@ impl JsonPath {
         self.indirect.iter().all(Step::is_definite)
     }
 
-    /// Whether the path selects a list that can be missing, as `$.items[*]` does.
-    pub(crate) fn can_miss_its_list(&self) -> bool {
-        let begins_definite =
-            !self.direct.is_empty() || self.indirect.first().is_some_and(Step::is_definite);
-        begins_definite && !self.is_definite()
-    }
-
     /// The steps of a path that has only names, and indexes from the start.
     pub(crate) fn as_keys(&self) -> Option<&[Key]> {
         self.indirect.is_empty().then_some(&self.direct)
@@ -152,41 +144,28 @@ impl JsonPath {
         document: &Document<'_>,
         budget: &mut Budget,
     ) -> Result<Selection, OverBudget> {
-        let is_definite = self.is_definite();
-        let without_value = |is_index: bool, parent: NodeId| {
-            if is_index && !is_definite && document.kind(parent) == Kind::Array {
-                Selection::Many(Vec::new())
-            } else {
-                Selection::Missing
-            }
-        };
-
-        let mut value = document.root();
+        let mut found = Some(document.root());
         for key in &self.direct {
-            match child(document, value, key, budget)? {
-                Some(child) => value = child,
-                None => return Ok(without_value(matches!(key, Key::Index(_)), value)),
-            }
+            let Some(value) = found else { break };
+            found = child(document, value, key, budget)?;
         }
         if self.indirect.is_empty() {
-            return Ok(Selection::One(value));
+            return Ok(found.map_or(Selection::Missing, Selection::One));
         }
-
-        let mut values = vec![value];
-        let mut is_definite_so_far = true;
+        let mut values = Vec::from_iter(found);
         for step in &self.indirect {
             let mut next = Vec::new();
             for value in &values {
                 step.apply(document, *value, &mut next, budget)?;
             }
             budget.pay(50 + (values.len() + next.len()) * VALUE_STEPS)?;
-            is_definite_so_far &= step.is_definite();
-            if is_definite_so_far && next.is_empty() {
-                return Ok(without_value(!matches!(step, Step::Direct(Key::Name(_))), values[0]));
-            }
             values = next;
         }
-        Ok(if is_definite { Selection::One(values[0]) } else { Selection::Many(values) })
+        Ok(match values.first() {
+            Some(value) if self.is_definite() => Selection::One(*value),
+            None if self.is_definite() => Selection::Missing,
+            Some(_) | None => Selection::Many(values),
+        })
     }
 
     /// Whether more steps follow `..*` or `..[index]`, other than one name after an index from the

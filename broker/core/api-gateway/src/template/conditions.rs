@@ -10,8 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::template::flaws::{Flaw, FlawKind, constant};
-use crate::template::json::parse_path;
+use crate::template::flaws::{Flaw, FlawKind};
 use crate::template::tree::{Expression, ExpressionKind, Node, Operator, Reference, Step};
 use crate::template::{Dialect, methods};
 
@@ -112,13 +111,7 @@ impl<'t> Analysis<'t> {
                 output.max(self.block(otherwise, None))
             }
             Node::Foreach { name, list, body, .. } => {
-                let mut list_divergence = only_any(self.expression(list));
-                // A loop treats a missing list like an empty one.
-                if let ExpressionKind::Reference(reference) = &list.kind
-                    && reference.steps.last().is_some_and(|step| can_miss_list(reference, step))
-                {
-                    list_divergence = Divergence::None;
-                }
+                let list_divergence = only_any(self.expression(list));
                 let item = match list.kind {
                     ExpressionKind::List(_) | ExpressionKind::Range(..) => Divergence::None,
                     _ if self.has_changed_collection => Divergence::Any,
@@ -341,9 +334,6 @@ impl<'t> Analysis<'t> {
             Step::Index(index) => only_any(self.expression(index)),
             Step::Method(name, arguments) => self.arguments(name, arguments),
         };
-        if can_miss_list(reference, step) {
-            return Divergence::Any;
-        }
         let method = method_of(step).unwrap_or_default();
         let is_new = methods::exists(method, Dialect::ApiGateway)
             && !methods::exists(method, Dialect::Legacy);
@@ -420,16 +410,6 @@ fn is_always_present(reference: &Reference, step: &Step) -> bool {
         }
         _ => false,
     }
-}
-
-/// Whether the step reads a constant path such as `$.items[*]`. Without `items`, its result is an
-/// empty list only in [`Dialect::Legacy`].
-fn can_miss_list(reference: &Reference, step: &Step) -> bool {
-    let Step::Method(name, arguments) = step else { return false };
-    let Some(path) = arguments.first().and_then(constant) else { return false };
-    &*reference.name == "input"
-        && matches!(&**name, "json" | "path")
-        && parse_path(path).is_ok_and(|path| path.can_miss_its_list())
 }
 
 fn is_string(expression: &Expression) -> bool {

@@ -17,6 +17,12 @@ use crate::template::{Dialect, RenderFault, conditions, format, methods};
 /// For compiling the constant patterns of one template. Any further ones are not checked.
 const PATTERN_BUDGET: Budget = Budget::new(50_000_000, 12 << 20);
 
+/// The parts of a pattern that an author may have chosen for their meaning in Rust's `regex`.
+const CHANGED_SYNTAX: &[&str] = &[
+    r"\<", r"\>", r"\v", "(?U", "{Alpha}", "{Cntrl}", "{Digit}", "{Lower}", "{Punct}", "{Space}",
+    "{Upper}",
+];
+
 /// A place in a template that fails, or that may not do what its author expects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Flaw {
@@ -44,6 +50,8 @@ pub enum FlawKind {
          `legacy: [null_references]` keeps the old result"
     )]
     ChangedCondition,
+    #[error("`{0}` now has its meaning in Java. In release 0.8.0 and earlier, it had that of Rust")]
+    ChangedPattern(&'static str),
     #[error(
         "`{0}` counts as true if the value before it is missing. Compare its result with `== true`"
     )]
@@ -210,6 +218,10 @@ impl Flaws {
     }
 
     fn check_pattern(&mut self, at: Position, pattern: &str, replacement: Option<&str>) {
+        let unescaped = pattern.replace(r"\\", "");
+        if let Some(syntax) = CHANGED_SYNTAX.iter().find(|syntax| unescaped.contains(**syntax)) {
+            self.add(at, FlawKind::ChangedPattern(syntax));
+        }
         match check_pattern(pattern, replacement, &mut self.pattern_budget) {
             Ok(None) => {}
             Ok(Some(PatternDifference::UnicodeWords)) if self.has_unicode_words => {}
@@ -231,7 +243,7 @@ impl Flaws {
 }
 
 /// The text of a string that contains no reference or directive.
-pub(super) fn constant(expression: &Expression) -> Option<&str> {
+fn constant(expression: &Expression) -> Option<&str> {
     match &expression.kind {
         ExpressionKind::Text(text) => Some(text),
         ExpressionKind::Interpolated(block) if let [Node::Text(text)] = &**block => Some(text),

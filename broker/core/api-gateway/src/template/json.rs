@@ -11,11 +11,11 @@ use crate::route::document::{Document, NodeId, SCAN_STEPS};
 use crate::route::jsonpath::{JsonPath, PathError};
 use crate::route::reader::{Found, Reader};
 use crate::route::stringify::compact;
+use crate::template::RenderFault;
 use crate::template::heap::{Heap, Outcome, Value};
 use crate::template::ordered_map::OrderedMap;
 use crate::template::readings::ReadingId;
 use crate::template::tree::Text;
-use crate::template::{Dialect, RenderFault};
 
 const PATH_STEPS: usize = 300;
 const PATH_BYTE_STEPS: usize = 40;
@@ -42,15 +42,13 @@ pub enum PathDifference {
     StepsAfterDescent,
     #[error("the whitespace around this path is not ignored there. Remove it")]
     Whitespace,
-    #[error("this path fails there. Begin it with `$`, as in `$..name` or `$.@name`")]
+    #[error("this path fails there, or selects other values. Begin it with `$`")]
     NoRoot,
 }
 
 enum Selected<'d, 'a> {
     /// The body is not JSON, and the whole of it was requested.
     Body,
-    /// What [`Dialect::Legacy`] gives for a path such as `$.missing[*]`.
-    EmptyList,
     Json(Found<'d, 'a>),
 }
 
@@ -83,7 +81,6 @@ impl<'a> Input<'a> {
         let reading = heap.readings.begin();
         let value = match self.select(heap, &path)? {
             Selected::Body => self.body(heap)?,
-            Selected::EmptyList => heap.new_json_list(Vec::new(), Some(reading))?,
             Selected::Json(Found::Missing) => Value::Null,
             Selected::Json(Found::Scanned(value)) => heap.of_text(value.raw(), Some(reading))?,
             Selected::Json(Found::One(document, id)) => {
@@ -110,7 +107,6 @@ impl<'a> Input<'a> {
                 let body = self.body(heap)?;
                 heap.print_json(&mut text, &body, 0)?;
             }
-            Selected::EmptyList => heap.append(&mut text, "[]")?,
             Selected::Json(Found::Missing) => heap.append(&mut text, "\"\"")?,
             Selected::Json(Found::Scanned(value)) => heap.append_compact(&mut text, value.raw())?,
             Selected::Json(Found::One(document, id)) => {
@@ -134,9 +130,6 @@ impl<'a> Input<'a> {
         heap.pay(PATH_STEPS + path.len() * PATH_BYTE_STEPS)?;
         let path = parse_path(path)?;
         Ok(match self.reader.select(&path, &mut heap.budget)? {
-            Ok(Found::Missing) if heap.dialect == Dialect::Legacy && !path.is_definite() => {
-                Selected::EmptyList
-            }
             Ok(found) => Selected::Json(found),
             // A body that is not JSON is a string, which contains no other values.
             Err(NotJson) if path == JsonPath::whole() => Selected::Body,
@@ -211,14 +204,13 @@ impl Heap {
 
 /// Parses the argument of `$input.path` or `$input.json`.
 ///
-/// A path begins with `$` or `@`. As in Jayway's implementation, any other path gets `$.` in front,
-/// so `room` means `$.room`, and `.room` means `$..room`.
+/// A path begins with `$` or `@`. As in Jayway's implementation, `$.` may be omitted.
 pub(super) fn parse_path(text: &str) -> Outcome<JsonPath> {
     let trimmed = text.trim();
     let steps = match without_root(trimmed) {
         Some("") => return Ok(JsonPath::whole()),
         Some(steps) => JsonPath::parse(steps),
-        None if trimmed.starts_with("..") || trimmed.starts_with('[') => JsonPath::parse(trimmed),
+        None if trimmed.starts_with(['.', '[']) => JsonPath::parse(trimmed),
         None => JsonPath::parse(&format!(".{trimmed}")),
     };
     let shown = &text[..text.floor_char_boundary(PATH_SHOWN_BYTES_MAX)];
@@ -244,7 +236,7 @@ pub(super) fn check_path(text: &str) -> Outcome<Option<PathDifference>> {
     if trimmed != text.trim_end_matches(' ') {
         return Ok(Some(PathDifference::Whitespace));
     }
-    if without_root(trimmed).is_none() && (trimmed.starts_with('@') || trimmed.starts_with("..")) {
+    if without_root(trimmed).is_none() && trimmed.starts_with(['@', '.']) {
         return Ok(Some(PathDifference::NoRoot));
     }
     Ok(None)
@@ -268,6 +260,7 @@ mod tests {
             ("$..[-1].a", Some(PathDifference::StepsAfterDescent)),
             ("$.a\n", Some(PathDifference::Whitespace)),
             ("@type", Some(PathDifference::NoRoot)),
+            (".a", Some(PathDifference::NoRoot)),
             ("..a", Some(PathDifference::NoRoot)),
         ] {
             assert_eq!(check_path(path), Ok(expected), "{path}");

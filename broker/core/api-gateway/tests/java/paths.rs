@@ -1,8 +1,8 @@
 //! Generates JSON documents, and paths for `$input.path` and `$input.json`.
 //!
 //! The generator leaves out what the manual lists as different: more steps after `..*` or
-//! `..[index]`, whitespace around a path other than spaces at its end, and other spellings of the
-//! same JSON.
+//! `..[index]`, a path that begins with a dot, whitespace around a path other than spaces at its
+//! end, and other spellings of the same JSON.
 
 use crate::random::Random;
 use crate::{Case, compare};
@@ -20,9 +20,15 @@ fn paths_select_the_values_of_jayway() {
     compare(|random| {
         // The path is part of the template, in which `''` is a quote.
         let path = path(random).replace('\'', "''");
+        // Where Java has no value for `$.missing[*]`, Posthorn has an empty list.
+        let print = if path.contains(".*") || path.contains("[*]") || path.contains("..") {
+            r#"#if($v == '' || $v == '""')[]#{else}$v#end"#
+        } else {
+            "$v"
+        };
         let template = match random.below(3) {
-            0 => format!("$input.json('{path}')"),
-            1 => format!("$input.path('{path}')"),
+            0 => format!("#set($v = $input.json('{path}')){print}"),
+            1 => format!("#set($v = $input.path('{path}')){print}"),
             _ => format!("#foreach($item in $input.path('{path}'))<$item>#end"),
         };
         let body = if random.one_in(4) { array(random, 3) } else { object(random, 3) };
@@ -51,9 +57,7 @@ fn path(random: &mut Random) -> String {
     match random.below(12) {
         0 => format!("@{steps}"),
         1 => format!("${steps} "),
-        2 => steps.strip_prefix('.').unwrap_or(&steps).to_owned(),
-        // Without its root, the first step of this path means `..`.
-        3 if steps.starts_with(".a") => steps,
+        2 if !steps.starts_with("..") => steps.strip_prefix('.').unwrap_or(&steps).to_owned(),
         _ => format!("${steps}"),
     }
 }

@@ -47,6 +47,8 @@ fn constant_patterns_and_paths_are_checked() {
     ] {
         assert_eq!(flaws(template), [FlawKind::Differs(difference)], "{template}");
     }
+    assert_eq!(flaws(r"$s.matches('\p{Alpha}+')"), [FlawKind::ChangedPattern("{Alpha}")]);
+    assert_eq!(flaws(r"$s.matches('\\<')"), []);
     let lookahead = flaws("$s.replaceFirst('a(?=b)', $t)");
     assert!(matches!(&lookahead[..], [FlawKind::Fails(RenderFault::Pattern(_))]), "{lookahead:?}");
 }

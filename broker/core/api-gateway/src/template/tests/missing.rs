@@ -57,12 +57,9 @@ fn a_changed_value_is_followed_to_its_condition() {
 }
 
 #[test]
-fn a_wildcard_below_a_missing_member_is_an_empty_list_only_if_the_dialect_is_legacy() {
-    let template = "$input.json('$.roles[*]') #if($input.path('$.roles[*]').size() == 0)none#end";
-    assert_eq!(render(template), r#""" "#);
-    assert_eq!(render_as(template, Dialect::Legacy), "[] none");
-    assert_eq!(flaws(template), [FlawKind::ChangedCondition]);
-    assert_eq!(flaws("#foreach($i in $input.path('$.roles[*]'))#if($i == 'a')#end#end"), []);
+fn a_user_without_a_list_of_roles_has_none_of_them() {
+    let template = "#if($input.path('$.roles[*]').contains('admin'))admin#{else}guest#end";
+    assert_eq!(render(template), "guest");
 }
 
 #[test]
