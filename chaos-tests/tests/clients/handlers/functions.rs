@@ -194,6 +194,22 @@ async fn functions_import_from_their_layers_and_notice_changes_there() {
     }
     fs::remove_file(dev.path("top/rules.py")).unwrap();
     assert_eq!(dev.body_of("app", "").await, "base!");
+    fs::write(dev.path("top/nodejs/node_modules/rules/index.js"), "exports.word = 'new';").unwrap();
+    assert_eq!(dev.body_of("module", "").await, "new!");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_that_survives_an_uncaught_exception_is_replaced() {
+    let code = "process.on('uncaughtException', () => {});\n\
+                setInterval(() => {}, 1000);\n\
+                exports.run = ({ body }) => new Promise((resolve) => setTimeout(() => {\n\
+                  if (body === 'throw') throw new Error('late');\n\
+                  resolve({ body });\n\
+                }));";
+    let folder = folder_with(&[("src/app.js", code)]);
+    let dev = Dev::start(folder, &["--function=app=src:app.run"], &[]).await;
+    assert!(dev.invoke("app", r#"{"body":"throw"}"#).await.body.contains("late"));
+    assert_eq!(dev.body_of("app", "next").await, "next");
 }
 
 #[tokio::test(flavor = "multi_thread")]

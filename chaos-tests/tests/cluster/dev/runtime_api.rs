@@ -46,10 +46,12 @@ async fn an_executable_gets_invocations_and_is_replaced_after_a_crash_or_a_build
     let folder = TempDir::new().unwrap();
     let folder = folder.path();
     fs::write(folder.join("api.yaml"), API).unwrap();
+    // `run.sh` does not mean the function `sh` of this file.
+    fs::write(folder.join("run.js"), "").unwrap();
     build(folder);
     let ip = own_ip();
     let mut command = Command::new(binary());
-    command.args(["dev", "--nodes=1", "--api-file=api.yaml", "--function=work=.:bootstrap"]);
+    command.args(["dev", "--nodes=1", "--api-file=api.yaml", "--function=work=.:run.sh"]);
     command.args(["--region=eu-west-1", "--account-id=210987654321", "--data-dir=data"]);
     command.arg(format!("--ip={ip}")).current_dir(folder);
     let (mut dev, _) = spawn_dev(command).await;
@@ -72,9 +74,11 @@ async fn an_executable_gets_invocations_and_is_replaced_after_a_crash_or_a_build
     let path = format!("/@connections/{}", context["connectionId"].as_str().unwrap());
     assert_eq!(edge.post(&path, b"posted").await.status, 200);
     assert_eq!(client.text().await, "posted");
-    assert_eq!(first.finish(&invocation, "response").await, 202);
+    let finish = || first.finish(&invocation, "response");
+    let mut statuses: [u16; 2] = tokio::join!(finish(), finish()).into();
+    statuses.sort_unstable();
+    assert_eq!(statuses, [202, 400], "only one result counts");
     assert_eq!(client.text().await, "done");
-    assert_eq!(first.finish(&invocation, "response").await, 400, "it has a result already");
 
     client.send("fail").await;
     assert_eq!(first.finish(&first.next().await, "error").await, 202);
@@ -91,9 +95,15 @@ async fn an_executable_gets_invocations_and_is_replaced_after_a_crash_or_a_build
     client.send("rebuilt").await;
     let third = Runtime::await_start(folder).await;
     second.await_end().await;
-    third.next().await;
+    assert_eq!(third.finish(&third.next().await, "response").await, 202);
+    assert_eq!(client.text().await, "done");
+
+    fs::write(folder.join("imported.py"), "").unwrap();
+    client.send("edited").await;
+    let fourth = Runtime::await_start(folder).await;
+    fourth.next().await;
     dev.start_kill().unwrap();
-    third.await_end().await;
+    fourth.await_end().await;
 }
 
 /// Replaces the executable, as a compiler does.
@@ -101,7 +111,7 @@ fn build(folder: &Path) {
     let draft = folder.join("draft");
     fs::write(&draft, BOOTSTRAP).unwrap();
     fs::set_permissions(&draft, fs::Permissions::from_mode(0o755)).unwrap();
-    fs::rename(draft, folder.join("bootstrap")).unwrap();
+    fs::rename(draft, folder.join("run.sh")).unwrap();
 }
 
 impl Runtime {

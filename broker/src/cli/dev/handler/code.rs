@@ -1,6 +1,7 @@
 //! Finds the file and the runtime of a handler, and notices changes of its code.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -10,6 +11,8 @@ use super::arguments::Function;
 use super::source::{Source, Sources, entries_of, has_extension, modified};
 
 const TYPESCRIPT: [&str; 3] = ["ts", "mts", "cts"];
+/// Folders of installed packages and of build output, which are too large to search for changes.
+const PACKAGE_FOLDERS: [&str; 3] = ["node_modules", "site-packages", "target"];
 
 /// The code of one `--function`, or of `--handler`.
 pub(super) struct Code {
@@ -79,8 +82,10 @@ impl Code {
             Runtime::Node | Runtime::Python => fs::read(&self.file).ok().hash(&mut hasher),
             Runtime::Java | Runtime::Executable => modified(&self.file).hash(&mut hasher),
         }
-        for source in self.sources() {
-            source.version(self.runtime.extensions()).hash(&mut hasher);
+        self.source.version(self.runtime.extensions(), &PACKAGE_FOLDERS).hash(&mut hasher);
+        // A layer keeps an application's shared code among the packages.
+        for layer in &self.layers {
+            layer.version(self.runtime.extensions(), &[]).hash(&mut hasher);
         }
         hasher.finish()
     }
@@ -111,19 +116,25 @@ impl Runtime {
             Runtime::Node => &["mjs", "cjs", "js"],
             Runtime::Python => &["py"],
             Runtime::Java => &["class", "jar"],
-            Runtime::Executable => &["sh"],
+            // The executable may be a script, or may start an interpreter.
+            Runtime::Executable => &["sh", "py", "rb", "php", "mjs", "cjs", "js"],
         }
     }
 }
 
-/// Looks for a script, then for an executable, and then for a Java class.
+/// Looks for a script, then for an executable, and then for a Java class. An executable with a name
+/// such as `run.sh` comes first, because it does not mean the function `sh` in `run.js`.
 fn find_handler(function: &Function, source: &Source) -> Result<(PathBuf, Runtime), HandlerError> {
     let handler = &function.handler;
     let root = &source.root;
     let mut tried = Vec::new();
 
     let names_method = handler.contains("::");
-    if !names_method && let Some((module, _)) = handler.rsplit_once('.') {
+    let executable = root.join(handler);
+    if !names_method
+        && !is_executable(&executable)
+        && let Some((module, _)) = handler.rsplit_once('.')
+    {
         // For Node.js, the file's name ends at its first dot. For Python, it ends at the last.
         let base = handler.rfind('/').unwrap_or(0);
         let script = &handler[..handler[base..].find('.').map_or(handler.len(), |dot| base + dot)];
@@ -135,7 +146,6 @@ fn find_handler(function: &Function, source: &Source) -> Result<(PathBuf, Runtim
         tried.push(format!("{script}.js, {script}.mjs, {script}.cjs or {module}.py"));
     }
 
-    let executable = root.join(handler);
     if executable.is_file() {
         reject_old_go(&executable)?;
         return Ok((executable, Runtime::Executable));
@@ -154,6 +164,10 @@ fn find_handler(function: &Function, source: &Source) -> Result<(PathBuf, Runtim
 
     let tried = tried.join(", no ");
     Err(HandlerError::NoCode { name: function.name.clone(), folder: source.path.clone(), tried })
+}
+
+fn is_executable(file: &Path) -> bool {
+    file.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
 /// `script` is the path for Node.js and `module` that for Python, both without an extension.

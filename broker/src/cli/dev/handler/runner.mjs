@@ -44,7 +44,9 @@ process.on("uncaughtExceptionMonitor", (error, origin) => {
   const isRejection = isLoaded && origin === "unhandledRejection";
   const isSyntax = !isLoaded && error instanceof SyntaxError;
   const kind = isRejection ? "Runtime.UnhandledPromiseRejection" : isSyntax && "Runtime.UserCodeSyntaxError";
-  if (errorPath) send("POST", errorPath, kind ? runtimeError(kind, String(error)) : describe(error));
+  const body = kind ? runtimeError(kind, String(error)) : describe(error);
+  // The function's own listener may keep the process alive, but the invocation will never end.
+  if (errorPath) send("POST", errorPath, body, "Posthorn.Crashed");
 });
 
 if (env.POSTHORN_DEV_EMULATOR) redirectAws(new URL(env.POSTHORN_DEV_EMULATOR), new URL(env.POSTHORN_DEV_NODE ?? ""));

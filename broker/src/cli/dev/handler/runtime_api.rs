@@ -37,6 +37,8 @@ const ERROR_TYPE: &str = "lambda-runtime-function-error-type";
 /// Error types with which Posthorn's own runners say that they have not run the function.
 const UNKNOWN_FUNCTION: &str = "Posthorn.UnknownFunction";
 const OUTDATED_CODE: &str = "Posthorn.OutdatedCode";
+/// The error type with which a runner says that its process can take no further invocation.
+const CRASHED: &str = "Posthorn.Crashed";
 
 /// The server of one process. It stops when it is dropped.
 pub(super) struct RuntimeApi {
@@ -123,6 +125,7 @@ impl Server {
                 let outcome = match head.headers.get(ERROR_TYPE) {
                     Some(kind) if kind == UNKNOWN_FUNCTION => Outcome::Unknown,
                     Some(kind) if kind == OUTDATED_CODE => Outcome::NotRun,
+                    Some(kind) if kind == CRASHED => Outcome::Crashed,
                     _ => Outcome::Failed,
                 };
                 self.finish(Some(id), body, outcome).await
@@ -171,10 +174,6 @@ impl Server {
         body: Incoming,
         outcome_of: fn(String) -> Outcome,
     ) -> Response<String> {
-        if self.running.lock().as_deref() != id {
-            let message = "this invocation is not running";
-            return rejection(StatusCode::BAD_REQUEST, "InvalidRequestID", message);
-        }
         let (outcome, response) = match Limited::new(body, PAYLOAD_BYTES_MAX).collect().await {
             Ok(body) => (
                 outcome_of(String::from_utf8_lossy(&body.to_bytes()).into_owned()),
@@ -191,10 +190,23 @@ impl Server {
                 return rejection(StatusCode::BAD_REQUEST, "InvalidRequest", &error.to_string());
             }
         };
-        *self.running.lock() = None;
+        if !self.end_invocation(id) {
+            let message = "this invocation is not running";
+            return rejection(StatusCode::BAD_REQUEST, "InvalidRequestID", message);
+        }
         // This fails only while the process is being killed.
         let _ = self.reports.send(Report::Finished(outcome)).await;
         response
+    }
+
+    /// Returns false unless this invocation is running. So only one of its results counts.
+    fn end_invocation(&self, id: Option<&str>) -> bool {
+        let mut running = self.running.lock();
+        if running.as_deref() != id {
+            return false;
+        }
+        *running = None;
+        true
     }
 }
 

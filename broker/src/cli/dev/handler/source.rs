@@ -15,7 +15,6 @@ use super::HandlerError;
 
 /// Limits the search for changed code, which precedes each call.
 const ENTRIES_MAX: usize = 2000;
-const SKIPPED_FOLDERS: [&str; 3] = ["node_modules", "site-packages", "target"];
 const ARCHIVES: [&str; 2] = ["zip", "jar"];
 /// The cluster's folder for unpacked archives.
 const UNPACKED: &str = "code";
@@ -96,7 +95,7 @@ impl Source {
     }
 
     /// Changes with the archive, or with the folder's files that have one of these extensions.
-    pub(super) fn version(&self, extensions: &[&str]) -> u64 {
+    pub(super) fn version(&self, extensions: &[&str], skipped_folders: &[&str]) -> u64 {
         let mut hasher = DefaultHasher::new();
         if self.is_archive() {
             modified(&self.path).hash(&mut hasher);
@@ -108,7 +107,7 @@ impl Source {
             for entry in fs::read_dir(folder).into_iter().flatten().flatten().take(budget) {
                 budget -= 1;
                 let name = entry.file_name().display().to_string();
-                if name.starts_with('.') || SKIPPED_FOLDERS.contains(&&*name) {
+                if name.starts_with('.') || skipped_folders.contains(&&*name) {
                     continue;
                 }
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
