@@ -31,7 +31,7 @@ struct Search<'a> {
     function: &'a Function,
     /// The folders and archives that may have the code, with the most likely first.
     places: Vec<PathBuf>,
-    is_file: &'a dyn Fn(&Path) -> bool,
+    exists: &'a dyn Fn(&Path) -> bool,
 }
 
 /// The command that installs AWS's runtime interface client for Java.
@@ -44,7 +44,7 @@ pub fn java_client_command() -> String {
 pub(super) fn locate(
     function: &Function,
     given: &Parameters,
-    is_file: &dyn Fn(&Path) -> bool,
+    exists: &dyn Fn(&Path) -> bool,
 ) -> Result<CodeLocation, String> {
     let Function { name, handler, runtime, .. } = function;
     if let Some(why) = reason(&format!("{handler}{runtime}").into()) {
@@ -55,7 +55,7 @@ pub(super) fn locate(
         None if function.is_inline => Vec::new(),
         None => function.places.clone(),
     };
-    let search = Search { function, places, is_file };
+    let search = Search { function, places, exists };
     let module = handler.rsplit_once('.').map_or("", |(module, _)| module);
     if runtime.starts_with("nodejs") {
         search.script(module, &[".js", ".mjs", ".cjs", "/index.js"])
@@ -124,7 +124,7 @@ impl Search<'_> {
                 shortened(place)
             );
         }
-        if (self.is_file)(&place.join("main.go")) && !executable.contains('/') {
+        if (self.exists)(&place.join("main.go")) && !executable.contains('/') {
             let folder = quoted(&shortened(place));
             return format!("build it first: go build -C {folder} -o {}", quoted(executable));
         }
@@ -156,7 +156,7 @@ impl Search<'_> {
             return Ok(CodeLocation { steps: vec![step], ..self.location(place) });
         }
         let project = place.join("pom.xml");
-        if !(self.is_file)(&project) {
+        if !(self.exists)(&project) {
             return Err(format!(
                 "{} has no compiled handler. Run `sam build`, and import \
                  .aws-sam/build/template.yaml. Or build a .jar or .zip file with all dependencies, \
@@ -177,8 +177,8 @@ impl Search<'_> {
     /// The first place that is an archive, or a folder with one of these files.
     fn find(&self, files: &[String]) -> Option<&Path> {
         let has_code = |place: &&Path| {
-            let is_built_archive = is_archive(place) && (self.is_file)(place);
-            is_built_archive || files.iter().any(|file| (self.is_file)(&place.join(file)))
+            let is_built_archive = is_archive(place) && (self.exists)(place);
+            is_built_archive || files.iter().any(|file| (self.exists)(&place.join(file)))
         };
         self.places.iter().map(PathBuf::as_path).find(has_code)
     }

@@ -59,7 +59,7 @@ impl<'a> DevCommand<'a> {
     pub fn new(
         application: &'a Application,
         definition: &'a Value,
-        is_file: &dyn Fn(&Path) -> bool,
+        exists: &dyn Fn(&Path) -> bool,
     ) -> DevCommand<'a> {
         let mut command = DevCommand {
             application,
@@ -80,8 +80,11 @@ impl<'a> DevCommand<'a> {
                 command.warn(name, "cannot run locally: the files do not define it".to_owned());
                 continue;
             };
-            match locate(function, &application.given, is_file) {
-                Ok(location) => command.add(function, location),
+            match locate(function, &application.given, exists) {
+                Ok(location) => {
+                    let layers = command.find_layers(function, exists);
+                    command.add(function, location, layers);
+                }
                 Err(why) => command.warn(name, format!("cannot run locally: {why}")),
             }
         }
@@ -116,8 +119,8 @@ impl<'a> DevCommand<'a> {
     }
 
     /// The region or the account: the value of this parameter, the field with this index in the
-    /// functions' ARNs, or the stand-in if a variable contains it.
-    fn part_of_arns(&self, parameter: &str, index: usize, stand_in: &'a str) -> Option<&'a str> {
+    /// ARN of a function or of an API in a variable, or the stand-in if a variable contains it.
+    fn part_of_arns(&self, parameter: &str, index: usize, stand_in: &'a str) -> Option<&str> {
         if let Some(value) = self.application.given.get(parameter) {
             return Some(value);
         }
@@ -129,18 +132,52 @@ impl<'a> DevCommand<'a> {
             }
         }
         let mut variables = self.functions.values().flat_map(|function| &function.variables);
+        for variable in variables.clone() {
+            let value = variable.split_once('=').map_or("", |(_, value)| value);
+            let fields: Vec<_> = value.split(':').collect();
+            if matches!(fields[..], ["arn", _, "execute-api", _, _, _, ..])
+                && !fields[index].is_empty()
+                && !fields[index].contains('*')
+            {
+                return Some(fields[index]);
+            }
+        }
         variables.any(|variable| variable.contains(stand_in)).then_some(stand_in)
     }
 
-    fn add(&mut self, function: &'a Function, location: CodeLocation) {
+    /// The paths of a function's layers. Warns of each layer whose content is not on this machine.
+    fn find_layers(
+        &mut self,
+        function: &'a Function,
+        exists: &dyn Fn(&Path) -> bool,
+    ) -> Vec<String> {
+        let mut layers = Vec::new();
+        let mut warnings = BTreeSet::new();
+        for places in &function.layers {
+            if let Some(place) = places.iter().find(|place| exists(place)) {
+                layers.push(shortened(place));
+            } else if let Some(place) = places.first() {
+                let place = shortened(place);
+                warnings.insert(format!(
+                    "runs locally without the layer {place}, which was not found: build it, or add \
+                     --layer FUNCTION=FOLDER"
+                ));
+            } else {
+                let text = "runs locally without the layers that the files do not contain: install \
+                            their packages, or add --layer FUNCTION=FOLDER";
+                warnings.insert(text.to_owned());
+            }
+        }
+        for warning in warnings {
+            self.warn(&function.name, warning);
+        }
+        layers
+    }
+
+    fn add(&mut self, function: &'a Function, location: CodeLocation, layers: Vec<String>) {
         let name = &*function.name;
         for step in location.steps {
             self.warn(name, step);
-        }
-        if function.layers.contains(&None) {
-            let text = "runs locally without the layers that the files do not contain: install \
-                        their packages, or add --layer FUNCTION=FOLDER";
-            self.warn(name, text.to_owned());
         }
         if let Some(why) = reason(&function.variables).filter(|_| function.variables.is_string()) {
             self.warn(name, format!("runs locally without its variables: {why}"));
@@ -166,7 +203,6 @@ impl<'a> DevCommand<'a> {
             variables.insert(format!("{key}={value}"));
         }
         let code = format!("{}:{}", shortened(&location.folder), location.handler);
-        let layers = function.layers.iter().flatten().map(|layer| shortened(layer)).collect();
         self.functions.insert(name, FunctionOptions { code, variables, layers });
     }
 

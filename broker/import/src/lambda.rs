@@ -32,8 +32,8 @@ pub(super) struct Function {
     /// The folders and archives in which its tool may keep the code, with the most likely first.
     pub(super) places: Vec<PathBuf>,
     pub(super) is_inline: bool,
-    /// The place of each layer's content. `None` if the files do not have it.
-    pub(super) layers: Vec<Option<PathBuf>>,
+    /// For each layer, the places that may have its content, with the most likely first.
+    pub(super) layers: Vec<Vec<PathBuf>>,
     /// An object, or a gap if even the names are unknown.
     pub(super) variables: Value,
 }
@@ -65,12 +65,12 @@ pub(super) fn of_stack(stack: Functions<'_>, template: &Document) -> Vec<Functio
     functions
 }
 
-/// The place of each layer in a function's property `Layers`, as it is written.
-fn layers_of(stack: Functions<'_>, template: &Document, written: &Value) -> Vec<Option<PathBuf>> {
+/// The places of each layer in a function's property `Layers`, as it is written.
+fn layers_of(stack: Functions<'_>, template: &Document, written: &Value) -> Vec<Vec<PathBuf>> {
     let Some(references) = written.as_array() else {
         // A function such as `Fn::If` chooses the list.
         let count = stack.compute(written).as_array().map_or(0, Vec::len);
-        return vec![None; count];
+        return vec![Vec::new(); count];
     };
     let mut layers = Vec::new();
     for reference in references.iter().filter(|reference| !stack.compute(reference).is_null()) {
@@ -78,11 +78,11 @@ fn layers_of(stack: Functions<'_>, template: &Document, written: &Value) -> Vec<
         let content = stack.compute(&layer["Properties"]["Content"]);
         let content_uri = stack.compute(&layer["Properties"]["ContentUri"]);
         if content.is_null() && content_uri.is_null() {
-            layers.push(None);
+            layers.push(Vec::new());
             continue;
         }
         let places = places_of(layer, &content, &content_uri, "");
-        layers.push(places.first().map(|place| template.folder.join(place)));
+        layers.push(places.iter().map(|place| template.folder.join(place)).collect());
     }
     layers
 }
@@ -133,7 +133,9 @@ pub(super) fn of_terraform(document: &Document, values: &Value) -> Vec<Function>
                 resource["type"] == "aws_lambda_layer_version" && resource["values"]["arn"] == *arn
             });
             let sources = layer.map(|layer| sources_of_terraform(&layer["values"], &archives));
-            layers.push(sources.and_then(|sources| Some(document.folder.join(sources.first()?))));
+            layers.push(
+                sources.iter().flatten().map(|source| document.folder.join(source)).collect(),
+            );
         }
         Function {
             name: text_of(&values["function_name"]),
@@ -208,7 +210,7 @@ pub(super) fn of_pulumi(document: &Document, exported: &[Value]) -> Vec<Function
         for arn in inputs["layers"].as_array().into_iter().flatten() {
             let layer = exported.iter().find(|resource| resource["outputs"]["arn"] == *arn);
             let source = layer.and_then(|layer| source_of_pulumi(&layer["inputs"]));
-            layers.push(source.map(|source| document.folder.join(source)));
+            layers.push(source.iter().map(|source| document.folder.join(source)).collect());
         }
         let environment = without_marks(&inputs["environment"], |_| gap(SECRET));
         Function {

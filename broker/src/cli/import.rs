@@ -120,7 +120,7 @@ fn print_converted(converted: &Converted, is_json: bool) -> Exit {
             for warning in warnings {
                 print::warning(&format!("{}: {}", warning.key, warning.rule));
             }
-            print_dev_command(&DevCommand::new(application, definition, &Path::is_file));
+            print_dev_command(&DevCommand::new(application, definition, &Path::exists));
             print::hint(
                 "Deploy the output with `posthorn deploy FILE`, or list it in `api_files`.",
             );

@@ -26,12 +26,14 @@ struct Printed {
 }
 
 /// Imports the file `name`. Only the file `code` exists.
+/// `code` lists the paths that exist, with spaces between them.
 fn import(name: &str, text: &str, code: &str, given: &[(&str, &str)]) -> Printed {
     let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
     let file = File { name: name.to_owned(), text: text.to_owned(), given: given.collect() };
     let converted = convert(&[file]).unwrap();
-    let is_file = |path: &Path| normalized(path) == normalized(Path::new(code));
-    let command = DevCommand::new(&converted.application, &converted.definition, &is_file);
+    let exists =
+        |path: &Path| code.split(' ').any(|file| normalized(path) == normalized(Path::new(file)));
+    let command = DevCommand::new(&converted.application, &converted.definition, &exists);
     let text = command.text(Path::new("api.yaml")).unwrap_or_default();
     let options = text.split(" \\\n  ").skip(1).map(str::to_owned).collect();
     Printed { options, warnings: command.warnings().collect() }
@@ -273,20 +275,32 @@ fn the_archive_of_the_serverless_framework_replaces_code_that_cannot_run() {
 fn local_layers_are_in_the_command_and_others_in_a_warning() {
     let more =
         "  Shared: { Type: AWS::Serverless::LayerVersion, Properties: { ContentUri: common } }
+  Unbuilt: { Type: AWS::Serverless::LayerVersion, Properties: { ContentUri: layer.zip } }
   Asset:
     Type: AWS::Lambda::LayerVersion
     Properties: { Content: { S3Key: 9c.zip } }
     Metadata: { 'aws:asset:path': asset.9c }";
     for (layers, options, warnings) in [
-        ("!Ref Shared, !Ref Asset", &["--layer Send=common", "--layer Send=asset.9c"][..], 0),
+        (
+            "!Ref Shared, !Ref Asset",
+            &["--layer Send=common", "--layer Send=cdk.out/asset.9c"][..],
+            0,
+        ),
+        ("!Ref Unbuilt", &[], 1),
         ("'arn:aws:lambda:us-east-1:123456789012:layer:tools:3'", &[], 1),
         ("!Ref AWS::NoValue", &[], 0),
     ] {
         let properties = format!("Runtime: python3.13, Handler: app.send, Layers: [{layers}]");
-        let printed = with_properties(&properties, more, "app.py");
+        let printed = with_properties(&properties, more, "app.py common cdk.out/asset.9c");
         assert_eq!(printed.options[1..], *options);
         assert_eq!(printed.warnings.len(), warnings, "{printed:?}");
     }
+}
+
+#[test]
+fn nodes_get_the_region_and_the_account_of_an_arn_in_a_variable() {
+    let printed = variable("POLICY", "'arn:aws:execute-api:eu-west-1:210987654321:*'", "");
+    assert!(printed.starts_with("--region eu-west-1 --account-id 210987654321 "), "{printed}");
 }
 
 #[test]
@@ -299,7 +313,8 @@ fn a_state_of_terraform_gives_nodes_and_functions_the_same_arns() {
     let layer = json!({ "arn": "arn:layer", "filename": "layer.zip" });
     resources.extend([archive(), of_terraform("aws_lambda_layer_version", &layer)]);
     let state = json!({ "values": { "root_module": { "resources": resources } } });
-    let printed = import("app/state.json", &state.to_string(), SCRIPT, &[]);
+    let printed =
+        import("app/state.json", &state.to_string(), &format!("{SCRIPT} app/layer.zip"), &[]);
     let expected = [
         "--region eu-west-1",
         "--account-id 210987654321",
