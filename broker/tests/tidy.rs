@@ -62,6 +62,8 @@ fn assert_order(folder: &str, modules: &str) {
 fn the_core_is_pure() {
     // Tests may read the clock.
     for (path, text) in sources("core").filter(|(path, _)| !is_test(path)) {
+        // Templates can print the names of Java's classes.
+        let text = text.replace("java.util.LinkedHashMap", "");
         for (number, line) in code_of(&text) {
             for word in IMPURE {
                 assert!(

@@ -220,7 +220,7 @@ impl Compiler<'_> {
                 let firsts = branch.choices.iter().map(|choice| self.first_at(*choice));
                 firsts.fold(KeySet::default(), KeySet::union)
             }
-            // What follows an atomic group must not influence the choices in it.
+            // The part after an atomic group must not influence the choices in it.
             Action::EndAtomic { .. } | Action::Match => KeySet::ALL,
         }
     }

@@ -17,7 +17,7 @@ pub(super) enum Look {
     Word(Boundary, Alphabet),
 }
 
-/// What ends a line.
+/// The characters that end a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lines {
     /// `\r\n`, or one of [`LINE_BREAKS`].

@@ -15,7 +15,7 @@
 //!   not supported.
 //! * A pattern that the crate `regex` accepts is valid, because released templates may use it.
 //!
-//! Checked by the comparison in `tests/java`, `finding_all_matches_takes_linear_time` and
+//! Checked by `patterns_have_the_results_of_java`, `finding_all_matches_takes_linear_time` and
 //! `patterns_that_the_regex_crate_accepts_are_valid`.
 
 mod compile;

@@ -39,7 +39,7 @@ const POSIX_CLASSES: [(&str, &str, &str); 12] = [
     ("XDigit", "[0-9A-Fa-f]", r"[\p{Nd}\p{Hex_Digit}]"),
 ];
 
-/// What the name in `\p{name}` stands for.
+/// The meaning of the name in `\p{name}`.
 pub(super) struct Property {
     /// In the syntax of the crate `regex`.
     pub definition: String,

@@ -32,7 +32,7 @@ pub(super) struct Evaluator<'t> {
     named: BTreeMap<Text, Value>,
     loops: Loops,
     defined: Vec<&'t [Node]>,
-    /// What a reference without a value yields, which depends on the dialect.
+    /// The result of a reference without a value, which depends on the dialect.
     missing: Value,
     depth: u32,
     iterations_max: u32,

@@ -89,7 +89,7 @@ pub struct Source<'a> {
     /// `$context`, as a JSON object.
     pub context: &'a str,
     pub stage_variables: &'a BTreeMap<String, String>,
-    /// What `$context.requestOverride` contains at first. A response template gets the overrides of
+    /// The initial content of `$context.requestOverride`. A response template gets the overrides of
     /// the request template.
     pub overrides: Option<&'a Overrides>,
 }

@@ -64,7 +64,7 @@ impl<'a> Variables<'a> {
         Ok(self.context.insert(context).clone())
     }
 
-    /// What the template has left in `$context.requestOverride`.
+    /// The parameters that the template has left in `$context.requestOverride`.
     pub fn overrides(&self, heap: &mut Heap) -> Outcome<Overrides> {
         Ok(Overrides {
             headers: self.overrides_of_kind(heap, "header")?,
