@@ -47,10 +47,11 @@ async fn expensive_validations_and_selections_change_no_reply_and_no_sequence_nu
             "request_models": { "$default": "Numbers" },
         })
     };
+    let item = json!({ "allOf": vec![json!({ "type": "number" }); 8] });
     let closed = json!({ "status": 503, "body": "closed" });
     let api = json!({
         "route_selection_expression": "$request.body..to",
-        "models": { "Numbers": { "schema": { "properties": { "list": { "items": { "type": "number" } } } } } },
+        "models": { "Numbers": { "schema": { "properties": { "list": { "items": item } } } } },
         "routes": { "[backend]": route("backend"), "[mock]": route("mock") },
         "integrations": {
             "backend": { "integration_type": "HTTP_EVENT", "integration_uri": backend.url() },

@@ -12,6 +12,8 @@ const MAPPING_STEPS: u64 = 384_000_000;
 const SELECTION_STEPS: u64 = 64_000_000;
 /// For work on a thread that also serves other clients.
 const QUICK_STEPS: u64 = 1_000_000;
+/// Quick work may also read its body about twice.
+const QUICK_STEPS_PER_BYTE: u64 = 8;
 const BYTES_MAX: usize = 12 << 20;
 /// A backend's reply can be much larger than a message. It gets the memory once for each part of
 /// this size, up to a maximum.
@@ -29,7 +31,8 @@ pub const LIMIT_ADVICE: &str = "For more time, raise the stage's step_limit_fact
 /// `Full` on another thread. Work that fits both has the same result with both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Allowance {
-    /// About a millisecond.
+    /// About a millisecond, besides reading the body. So the size alone does not make an ordinary
+    /// message wait behind the expensive ones of other APIs.
     Quick,
     /// The default limit times a stage's `step_limit_factor`.
     Full(NonZeroU16),
@@ -50,10 +53,14 @@ impl Allowance {
     /// The limits of a stage without a `step_limit_factor`.
     pub const DEFAULT: Allowance = Allowance::Full(NonZeroU16::MIN);
 
-    /// The steps for work whose default limit is `default_steps`.
-    pub(crate) fn steps(self, default_steps: u64) -> u64 {
+    /// The steps for work whose default limit is `default_steps`. Before the work can begin, each
+    /// byte of its body takes `parse_steps`.
+    pub(crate) fn steps(self, default_steps: u64, body_bytes: usize, parse_steps: u64) -> u64 {
         match self {
-            Allowance::Quick => QUICK_STEPS,
+            Allowance::Quick => {
+                let bytes = body_bytes.min(BODY_PART_BYTES) as u64;
+                QUICK_STEPS + bytes * (parse_steps + QUICK_STEPS_PER_BYTE)
+            }
             Allowance::Full(factor) => default_steps * u64::from(factor.get()),
         }
     }
@@ -71,7 +78,7 @@ impl Allowance {
     fn budget(self, default_steps: u64, body_bytes: usize) -> Budget {
         let parts = body_bytes.div_ceil(BODY_PART_BYTES).clamp(1, BODY_PARTS_MAX);
         let scaled_steps = default_steps.max(default_steps / BODY_PARTS_INCLUDED * parts as u64);
-        Budget::new(self.steps(scaled_steps), BYTES_MAX * parts)
+        Budget::new(self.steps(scaled_steps, body_bytes, 0), BYTES_MAX * parts)
     }
 }
 

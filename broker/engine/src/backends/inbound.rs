@@ -105,7 +105,7 @@ impl Inbound {
             return refuse_unrouted(None, stages.account(), &in_flight, rejected);
         };
         let selection = match event.as_deref() {
-            Some((name, _)) => Ok(Selection::new(stage.routes.with_key(name), || None)),
+            Some((name, _)) => Ok(Selection::new(&stage.routes.with_key(name), || None)),
             None => Selection::of_message(stage, message, Allowance::Quick),
         };
         match selection {
@@ -224,8 +224,8 @@ impl Inbound {
 }
 
 impl<'a> Selection<'a> {
-    fn new(selected: Selected<'a, Route>, why: impl FnOnce() -> Option<String>) -> Selection<'a> {
-        match selected {
+    fn new(selected: &Selected<'a, Route>, why: impl FnOnce() -> Option<String>) -> Selection<'a> {
+        match *selected {
             Selected::Route { key, value } => Selection::Route { key: key.as_str(), route: value },
             Selected::Default(route) => Selection::Route { key: RouteKey::DEFAULT, route },
             Selected::None => Selection::Unrouted(why().map(|why| format!("Forbidden: {why}"))),
@@ -239,7 +239,7 @@ impl<'a> Selection<'a> {
         allowance: Allowance,
     ) -> Result<Selection<'a>, OverBudget> {
         let selected = stage.routes.select_with(message, allowance)?;
-        Ok(Selection::new(selected, || stage.routes.why_unrouted(message, allowance)))
+        Ok(Selection::new(&selected, || stage.routes.why_unrouted(message, allowance)))
     }
 }
 

@@ -182,7 +182,8 @@ impl Model {
             State::Invalid => return Err(ValidationError("the model is unusable".into())),
         };
         let bytes = text.len() as u64;
-        let steps = allowance.steps(STEPS.max((STEPS_PER_BYTE + PARSE_STEPS_PER_BYTE) * bytes));
+        let default_steps = STEPS.max((STEPS_PER_BYTE + PARSE_STEPS_PER_BYTE) * bytes);
+        let steps = allowance.steps(default_steps, text.len(), PARSE_STEPS_PER_BYTE);
         let steps = steps.checked_sub(PARSE_STEPS_PER_BYTE * bytes).ok_or(OverBudget)?;
         let limits = Limits {
             steps: (steps / STEPS_PER_LOOK) as usize,

@@ -247,6 +247,13 @@ fn a_member_pays_once_for_each_pattern_of_its_name() {
 }
 
 #[test]
+fn a_large_message_with_a_simple_model_is_quick() {
+    let model = Model::compile(&json!({ "properties": { "text": { "type": "string" } } })).unwrap();
+    let text = json!({ "text": "a".repeat(128_000) }).to_string();
+    assert_eq!(model.validate_with(&text, Allowance::Quick), Ok(()));
+}
+
+#[test]
 fn a_message_builds_no_dfa_for_usual_patterns() {
     let rule = |number| json!({ "pattern": format!("^(id{number}-)?[0-9a-f]{{8}}(-[0-9a-f]{{4}}){{20}}$") });
     let model = Model::compile(&json!({ "allOf": (0..100).map(rule).collect::<Value>() })).unwrap();

@@ -52,7 +52,7 @@ fn a_message_takes_no_route_if_its_expression_exceeds_the_budget() {
         let message = Message::text(format!("[{}0]", "[0],".repeat(4000)));
         let (selected, cost) = measure(|| table.select_with(&message, Allowance::Quick));
         assert_eq!(selected, Err(OverBudget));
-        cost.is_within(limit_of(Allowance::Quick.for_selection(0)))
+        cost.is_within(limit_of(Allowance::Quick.for_selection(message.payload.len())))
     });
 }
 
