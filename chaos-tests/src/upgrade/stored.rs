@@ -57,14 +57,9 @@ pub fn archive(release: Release) -> PathBuf {
 
 /// Runs the binary of the release, and packs its data.
 pub async fn record(release: Release, archive: &Path) {
-    let (launch, backend) = (release.launch(), Backend::start(answer).await);
+    let backend = Backend::start(answer).await;
     let mut cluster = prepare(release, &backend);
-    let nodes = 0..cluster.len();
-    nodes.clone().for_each(|node| cluster.equip(node, launch.clone()));
-    cluster.bring_up(nodes.clone()).await;
-    for node in nodes.clone().filter(|_| release.has_values()) {
-        cluster.await_metric(node, "posthorn_protocol_version", release.protocol.into()).await;
-    }
+    start(&mut cluster, release).await;
     let folder = cluster.folder().to_owned();
     let (mut clients, mut contexts) = (Vec::new(), BTreeMap::new());
     let mut readers = Vec::new();
@@ -124,13 +119,32 @@ pub async fn record(release: Release, archive: &Path) {
         Some(reader) => Some(Remembered::of(&cluster, reader).await),
         None => None,
     };
-    join_all(nodes.clone().map(|node| cluster.take(node).kill())).await;
+    join_all((0..cluster.len()).map(|node| cluster.take(node).kill())).await;
 
     let facts = Facts { term, contexts, cluster: remembered, cell, deployments };
-    fs::write(folder.join(FACTS), serde_json::to_vec(&facts).unwrap()).unwrap();
+    pack(&folder, cluster.len(), &facts, archive);
+}
+
+/// Starts all nodes with the binary of the release, and waits until they use its protocol.
+async fn start(cluster: &mut Cluster, release: Release) {
+    let launch = release.launch();
+    for node in 0..cluster.len() {
+        cluster.equip(node, launch.clone());
+    }
+    cluster.bring_up(0..cluster.len()).await;
+    if release.has_values() {
+        for node in 0..cluster.len() {
+            cluster.await_metric(node, "posthorn_protocol_version", release.protocol.into()).await;
+        }
+    }
+}
+
+/// Writes the data directories of the nodes, and the facts about them, to an archive.
+fn pack(folder: &Path, nodes: usize, facts: &Facts, archive: &Path) {
+    fs::write(folder.join(FACTS), serde_json::to_vec(facts).unwrap()).unwrap();
     let mut tar = Command::new("tar");
     tar.current_dir(folder).args(["--owner=0", "--group=0", "-cJf"]).arg(archive);
-    tar.args(nodes.map(|node| format!("data-{node}")));
+    tar.args((0..nodes).map(|node| format!("data-{node}")));
     run(tar.args([EARLIER_LOG, FACTS]), "cannot pack: this needs tar and xz");
 }
 
