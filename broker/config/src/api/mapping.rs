@@ -9,7 +9,7 @@ use posthorn_api_gateway::mapping::parameters::{RequestParameters, ResponseParam
 use posthorn_api_gateway::mapping::responses::{ResponseKey, ResponseTable};
 use posthorn_api_gateway::mapping::templates::{Passthrough, TemplateTable};
 use posthorn_api_gateway::route::expression::{Expression, Purpose};
-use posthorn_api_gateway::template::Template;
+use posthorn_api_gateway::template::{FlawKind, Template};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -139,10 +139,17 @@ pub(super) fn flaws(
     requests: &Texts,
     responses: &BTreeMap<String, RawResponse>,
 ) -> Vec<Fault> {
+    let mut found = Vec::new();
+    for key in responses.keys().filter(|key| key.starts_with('/')) {
+        if let Some(kind) = FlawKind::of_changed_pattern(key) {
+            found
+                .push(Fault::new(format!("{place}.integration_responses.{key}"), kind.to_string()));
+        }
+    }
+
     let responses = responses.iter().map(|(key, response)| {
         (format!("integration_responses.{key}.response_templates"), &response.response_templates)
     });
-    let mut found = Vec::new();
     for (key, templates) in
         [("request_templates".to_owned(), requests)].into_iter().chain(responses)
     {

@@ -11,6 +11,7 @@ const ORDERS: &str = r#"apis:
         integration_type: MOCK
         request_templates: { $default: '{"statusCode": 200}' }
         integration_responses:
+          /\<never\>/: {}
           $default:
             response_templates:
               $default: |-
@@ -31,7 +32,11 @@ async fn a_user_without_a_role_is_no_admin_and_the_changed_condition_is_named() 
     let deployed = team.call("deploy api.yaml --stage dev --stage prod").await;
     for ended in [checked, deployed] {
         assert_eq!(ended.code, 0, "{ended:?}");
-        for warning in ["line 2, column 5: this condition can have", "has a method `lines`"] {
+        for warning in [
+            "line 2, column 5: this condition or loop",
+            "has a method `lines`",
+            "has its meaning in Java",
+        ] {
             assert_eq!(ended.stderr.matches(warning).count(), 1, "{ended:?}");
         }
     }

@@ -6,7 +6,7 @@
 //! through `#set` and `#foreach`, without a message, to see whether a condition can notice that.
 //!
 //! It may name a condition that does not change. It does not follow control flow: a variable that
-//! is set in the branch of a changed condition does not count as changed itself.
+//! is set in a changed branch or loop does not count as changed, because that place is named.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,6 +57,8 @@ struct Analysis<'t> {
     repetitions: usize,
     /// Whether a list or a map gets an item that differs. Any variable may refer to it.
     has_changed_collection: bool,
+    /// Whether `$context.requestOverride` gets a value that differs.
+    has_changed_override: bool,
     has_learned: bool,
     flaws: Vec<Flaw>,
 }
@@ -110,8 +112,12 @@ impl<'t> Analysis<'t> {
                 }
                 output.max(self.block(otherwise, None))
             }
-            Node::Foreach { name, list, body, .. } => {
+            Node::Foreach { at, name, list, body } => {
                 let list_divergence = only_any(self.expression(list));
+                let has_fixed_length = matches!(list.kind, ExpressionKind::List(_));
+                if list_divergence == Divergence::Any && !has_fixed_length {
+                    self.flaws.push(Flaw { at: *at, kind: FlawKind::ChangedCondition });
+                }
                 let item = match list.kind {
                     ExpressionKind::List(_) | ExpressionKind::Range(..) => Divergence::None,
                     _ if self.has_changed_collection => Divergence::Any,
@@ -141,8 +147,14 @@ impl<'t> Analysis<'t> {
     fn set(&mut self, target: &'t Reference, value: &'t Expression) {
         let mut divergence = self.expression(value);
         if !target.steps.is_empty() {
-            let is_override = &*target.name == "context";
-            if divergence >= Divergence::Null && !is_override {
+            if divergence == Divergence::None {
+                return;
+            }
+            // Most templates only set overrides, which then need not affect other variables.
+            if is_override(target) {
+                self.has_learned |= !self.has_changed_override;
+                self.has_changed_override = true;
+            } else {
                 self.learn_of_changed_collection();
             }
             return;
@@ -261,6 +273,12 @@ impl<'t> Analysis<'t> {
                     calculated(larger.max(Divergence::Null))
                 }
             }
+            // `compareTo` used to return only -1, 0 or 1.
+            Operator::Equal | Operator::NotEqual
+                if calls_compare_to(left) || calls_compare_to(right) =>
+            {
+                Divergence::Any
+            }
             // A calculation without a result equals an empty string only in one dialect.
             Operator::Equal | Operator::NotEqual
                 if sides.contains(&Divergence::Null)
@@ -322,6 +340,9 @@ impl<'t> Analysis<'t> {
         if !is_set {
             value = value.max(Divergence::Null);
         }
+        if self.has_changed_override && is_override(reference) {
+            return Divergence::Any;
+        }
         for step in steps {
             value = self.step(reference, value, step);
         }
@@ -335,9 +356,10 @@ impl<'t> Analysis<'t> {
             Step::Method(name, arguments) => self.arguments(name, arguments),
         };
         let method = method_of(step).unwrap_or_default();
-        let is_new = methods::exists(method, Dialect::ApiGateway)
-            && !methods::exists(method, Dialect::Legacy);
-        if object == Divergence::Any || arguments == Divergence::Any || is_new {
+        if object == Divergence::Empty && fails_for_empty_string(reference, step) {
+            self.flaws.push(Flaw { at: reference.at, kind: FlawKind::FailsIfMissing });
+        }
+        if object == Divergence::Any || arguments == Divergence::Any || is_new(step) {
             if methods::changes_collection(method) {
                 self.learn_of_changed_collection();
             }
@@ -346,7 +368,7 @@ impl<'t> Analysis<'t> {
 
         if is_always_present(reference, step) || methods::keeps_empty_string(method) {
             object
-        } else if self.has_changed_collection && !is_built_in(reference) {
+        } else if self.has_changed_collection && !matches!(&*reference.name, "input" | "util") {
             Divergence::Any
         } else if !methods::is_of_strings(method) {
             Divergence::Null
@@ -387,6 +409,53 @@ fn method_of(step: &Step) -> Option<&str> {
         Step::Property(name) => methods::getter(name),
         Step::Index(_) => None,
     }
+}
+
+/// Whether the step calls a method, or a form of it, that release 0.8.0 did not have.
+fn is_new(step: &Step) -> bool {
+    let (name, arguments) = match step {
+        Step::Method(name, arguments) => (&**name, &**arguments),
+        Step::Property(name) => return &**name != "empty" && methods::getter(name).is_some(),
+        Step::Index(_) => return false,
+    };
+    match (name, arguments) {
+        ("indexOf" | "lastIndexOf", [wanted, ..]) if is_constant_number(wanted) => true,
+        ("addAll" | "lastIndexOf" | "parseInt" | "parseLong" | "remove", [_, _])
+        | ("replace", [_, _, _])
+        | ("parseDouble" | "toString" | "valueOf", [_, ..]) => true,
+        _ => methods::exists(name, Dialect::ApiGateway) && !methods::exists(name, Dialect::Legacy),
+    }
+}
+
+/// Whether the step, or the one after it, needs a character or an item that `""` does not have.
+fn fails_for_empty_string(reference: &Reference, step: &Step) -> bool {
+    let is_zero = |index: &Expression| index.kind == ExpressionKind::Integer(0);
+    let Step::Method(name, arguments) = step else { return false };
+    match &**name {
+        "charAt" => true,
+        "substring" => !arguments.iter().all(is_zero),
+        "split" => {
+            let mut later_steps =
+                reference.steps.iter().skip_while(|other| !std::ptr::eq(*other, step));
+            match later_steps.nth(1) {
+                Some(Step::Index(index)) => !is_zero(index),
+                Some(Step::Method(name, index)) => &**name == "get" && !index.iter().all(is_zero),
+                Some(Step::Property(_)) | None => false,
+            }
+        }
+        _ => false,
+    }
+}
+
+fn calls_compare_to(expression: &Expression) -> bool {
+    let ExpressionKind::Reference(reference) = &expression.kind else { return false };
+    reference.steps.last().and_then(method_of) == Some("compareTo")
+}
+
+fn is_override(reference: &Reference) -> bool {
+    let first = reference.steps.first();
+    &*reference.name == "context"
+        && matches!(first, Some(Step::Property(name)) if &**name == "requestOverride")
 }
 
 fn is_built_in(reference: &Reference) -> bool {

@@ -17,12 +17,6 @@ use crate::template::{Dialect, RenderFault, conditions, format, methods};
 /// For compiling the constant patterns of one template. Any further ones are not checked.
 const PATTERN_BUDGET: Budget = Budget::new(50_000_000, 12 << 20);
 
-/// The parts of a pattern that an author may have chosen for their meaning in Rust's `regex`.
-const CHANGED_SYNTAX: &[&str] = &[
-    r"\<", r"\>", r"\v", "(?U", "{Alpha}", "{Cntrl}", "{Digit}", "{Lower}", "{Punct}", "{Space}",
-    "{Upper}",
-];
-
 /// A place in a template that fails, or that may not do what its author expects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Flaw {
@@ -45,11 +39,16 @@ pub enum FlawKind {
     #[error("`$context.responseOverride` has no effect in a WebSocket API")]
     ResponseOverride,
     #[error(
-        "this condition can have another result than in release 0.8.0 and earlier, because a \
-         missing value is now an empty string, and more methods exist. The stage's setting \
-         `legacy: [null_references]` keeps the old result"
+        "this condition or loop can have another result than in release 0.8.0 and earlier, because \
+         a missing value is now an empty string, and methods work as in Java. The stage's setting \
+         `legacy: [null_references]` keeps the old treatment of missing values"
     )]
     ChangedCondition,
+    #[error(
+        "this reference fails if the value is missing, as in API Gateway. In release 0.8.0 and \
+         earlier, it printed nothing: test the value first, or set `legacy: [null_references]`"
+    )]
+    FailsIfMissing,
     #[error("`{0}` now has its meaning in Java. In release 0.8.0 and earlier, it had that of Rust")]
     ChangedPattern(&'static str),
     #[error(
@@ -79,6 +78,20 @@ pub enum Difference {
     Pattern(PatternDifference),
     #[error(transparent)]
     Path(PathDifference),
+}
+
+impl FlawKind {
+    /// Finds a part of a pattern that its author may have chosen for its meaning in Rust's `regex`.
+    pub fn of_changed_pattern(pattern: &str) -> Option<FlawKind> {
+        #[rustfmt::skip]
+        const CHANGED: &[&str] = &[
+            r"\<", r"\>", r"\v", "(?U",
+            "{Alpha}", "{Cntrl}", "{Digit}", "{Lower}", "{Punct}", "{Space}", "{Upper}",
+        ];
+        let unescaped = pattern.replace(r"\\", "");
+        let syntax = CHANGED.iter().find(|syntax| unescaped.contains(**syntax))?;
+        Some(FlawKind::ChangedPattern(syntax))
+    }
 }
 
 impl fmt::Display for Flaw {
@@ -218,9 +231,8 @@ impl Flaws {
     }
 
     fn check_pattern(&mut self, at: Position, pattern: &str, replacement: Option<&str>) {
-        let unescaped = pattern.replace(r"\\", "");
-        if let Some(syntax) = CHANGED_SYNTAX.iter().find(|syntax| unescaped.contains(**syntax)) {
-            self.add(at, FlawKind::ChangedPattern(syntax));
+        if let Some(kind) = FlawKind::of_changed_pattern(pattern) {
+            self.add(at, kind);
         }
         match check_pattern(pattern, replacement, &mut self.pattern_budget) {
             Ok(None) => {}

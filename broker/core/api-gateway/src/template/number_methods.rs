@@ -23,13 +23,11 @@ impl Heap {
             ("intValue" | "longValue", []) => numbers::truncated(value).map(Value::Integer),
             ("doubleValue" | "floatValue", []) => decimal(value).map(Value::Decimal),
             ("compareTo", [other]) => order(value, other),
-            ("parseInt" | "parseLong", [Value::Text(text)]) => parse_integer(text, 10),
+            ("parseInt" | "parseLong", [Value::Text(text)]) => parse_number(text),
             ("parseInt" | "parseLong" | "valueOf", [Value::Text(text), Value::Integer(radix)]) => {
                 parse_integer(text, *radix)
             }
-            ("valueOf", [Value::Text(text)]) if is_integer => {
-                parse_integer(text, 10).or_else(|| parse_decimal(text))
-            }
+            ("valueOf", [Value::Text(text)]) if is_integer => parse_number(text),
             ("parseDouble" | "parseFloat" | "valueOf", [Value::Text(text)]) => parse_decimal(text),
             _ if is_integer => return self.call_integer(value, name, arguments),
             _ => return self.call_double(value, name, arguments),
@@ -104,6 +102,15 @@ fn order(left: &Value, right: &Value) -> Option<Value> {
         _ => numbers::compare(left, right)?,
     };
     Some(Value::Integer(order as i128))
+}
+
+/// Parses an integer. Java throws for a decimal, but having no value would let it pass a limit, as
+/// in `#if($Integer.parseInt($amount) > 100)`. So it stays a decimal.
+fn parse_number(text: &str) -> Option<Value> {
+    if let Some(integer) = parse_integer(text, 10) {
+        return Some(integer);
+    }
+    text.trim().parse::<f64>().ok().filter(|number| number.is_finite()).map(Value::Decimal)
 }
 
 fn parse_integer(text: &str, radix: i128) -> Option<Value> {

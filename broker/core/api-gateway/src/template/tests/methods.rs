@@ -148,7 +148,7 @@ fn large_maps_keep_their_order_and_values_after_removals() {
 fn numbers_can_parse_strings() {
     check(&[
         ("#set($n = 0)$n.parseInt('12') $n.valueOf('1.5') $n.parseInt('x')|", "12 1.5 |"),
-        ("#set($n = 0.0)#set($e = $n.parseDouble('1999') / 100)$e|$n.parseInt('1.5')", "19.99|"),
+        ("#set($n = 0.0)#set($e = $n.parseDouble('1999') / 100)$e|$n.parseInt('1.5')", "19.99|1.5"),
         (
             "#set($n = 2.9)$n.intValue() $n.toString().length() $n.equals(2.9) $n.compareTo(3)",
             "2 3 true -1",

@@ -50,6 +50,12 @@ fn a_changed_value_is_followed_to_its_condition() {
         "#set($m = {})#set($m.role = $role)#if($m.role.equals('admin'))#end",
         "#foreach($i in [1..2])#if($n == 1)#end#set($n = $role.length())#end",
         "#set($text = \"#if($role.equals('a'))#end\")",
+        "#foreach($group in $role.split(','))#set($ok = true)#end#if($ok)#end",
+        "#set($context.banned = $role.contains('banned'))#if(!$context.banned)#end",
+        "#set($context.requestOverride.path.a = $role.length())#if($context.requestOverride.path.a == 0)#end",
+        "#if(!$input.body.blank)#end",
+        "#if($input.body.lastIndexOf('m', 3) >= 0)#end",
+        "#if($input.body.compareTo('a') == 1)#end",
     ] {
         let flaws = flaws(&format!("{ROLE}{template}"));
         assert_eq!(flaws, [FlawKind::ChangedCondition], "{template}");
@@ -60,6 +66,16 @@ fn a_changed_value_is_followed_to_its_condition() {
 fn a_user_without_a_list_of_roles_has_none_of_them() {
     let template = "#if($input.path('$.roles[*]').contains('admin'))admin#{else}guest#end";
     assert_eq!(render(template), "guest");
+}
+
+#[test]
+fn a_reference_that_now_fails_for_a_missing_value_has_a_warning() {
+    for reference in ["$role.substring(0, 3)", "$role.charAt(0)", "$role.split(' ')[1]"] {
+        let template = format!("{ROLE}{reference}");
+        assert!(matches!(fault(&template), RenderFault::OutOfRange { .. }), "{reference}");
+        assert_eq!(render_as(&template, Dialect::Legacy), "", "{reference}");
+        assert_eq!(flaws(&template), [FlawKind::FailsIfMissing], "{reference}");
+    }
 }
 
 #[test]
