@@ -62,7 +62,13 @@ async fn restart(cluster: &mut Cluster, release: &Launch) {
 async fn current_document(cluster: &Cluster) -> Value {
     let deployer = Deployer::at(cluster, 0).await;
     let number = deployer.api("chat").await.stages[0].deployment;
-    let mut tree: Value = deployer.get("chat", number).await.unwrap().document.parse().unwrap();
+    let mut tree: Value = deployer
+        .get("chat", number)
+        .await
+        .expect("it is stored")
+        .document
+        .parse()
+        .expect("it is JSON");
     tree["apis"]["chat"].take()
 }
 
@@ -71,6 +77,7 @@ async fn run(program: &Path, cluster: &Cluster, words: &str) {
     let mut command = Command::new(program);
     command.args(words.split(' ')).current_dir(cluster.folder()).env("POSTHORN_TOKEN", DEPLOYER);
     command.arg("--api").arg(cluster.node(0).at("api").to_string());
-    let output = within(words, command.kill_on_drop(true).output()).await.unwrap();
+    let output =
+        within(words, command.kill_on_drop(true).output()).await.expect("the command starts");
     assert!(output.status.success(), "{words}: {output:?}");
 }
