@@ -133,6 +133,18 @@ impl Scope<'_> {
         let warning = ConfigError::below(self.file, self.key, fault);
         add(&mut self.findings.warnings.borrow_mut(), warning);
     }
+
+    /// Like [`Scope::warn`], but also if the key has another warning. A template can have several.
+    pub(super) fn warn_additionally(&self, fault: Fault) {
+        let warning = ConfigError::below(self.file, self.key, fault);
+        let mut warnings = self.findings.warnings.borrow_mut();
+        let is_known = warnings.iter().any(|known| {
+            known.key == warning.key && known.rule == warning.rule && known.file == warning.file
+        });
+        if !is_known {
+            warnings.push(warning);
+        }
+    }
 }
 
 fn is_unreadable_key(error: &ConfigError) -> bool {

@@ -276,7 +276,7 @@ impl RawIntegration {
             findings.warn(Fault::new(key, "has no effect: there are no request_templates"));
         }
         for flaw in mapping::flaws(place, &self.request_templates, &self.integration_responses) {
-            findings.warn(flaw);
+            findings.warn_additionally(flaw);
         }
         let request = RawRequest {
             templates: &self.request_templates,

@@ -9,7 +9,7 @@ use posthorn_api_gateway::mapping::parameters::{RequestParameters, ResponseParam
 use posthorn_api_gateway::mapping::responses::{ResponseKey, ResponseTable};
 use posthorn_api_gateway::mapping::templates::{Passthrough, TemplateTable};
 use posthorn_api_gateway::route::expression::{Expression, Purpose};
-use posthorn_api_gateway::template::{FlawKind, Template};
+use posthorn_api_gateway::template::{Flaw, FlawKind, Template};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -129,8 +129,8 @@ impl RawResponse {
     }
 }
 
-/// The most warnings that are shown for one template.
-const FLAWS_SHOWN_MAX: usize = 100;
+/// The most warnings for one template. Each lists all places that have the same flaw.
+const WARNINGS_MAX: usize = 12;
 
 /// Warnings for the places in templates that fail, or that may not do what their author expects.
 /// Some messages may never get there, so these are no errors.
@@ -156,17 +156,36 @@ pub(super) fn flaws(
         for (name, text) in templates {
             let Ok(template) = Template::parse(text) else { continue };
             let place = format!("{place}.{key}.{name}");
-            let flaws = template.flaws();
-            for flaw in flaws.iter().take(FLAWS_SHOWN_MAX) {
-                found.push(Fault::new(place.clone(), flaw.to_string()));
-            }
-            if flaws.len() > FLAWS_SHOWN_MAX {
-                let hidden = flaws.len() - FLAWS_SHOWN_MAX;
-                found.push(Fault::new(place, format!("has {hidden} more warnings")));
+            for warning in describe(template.flaws()) {
+                found.push(Fault::new(place.clone(), warning));
             }
         }
     }
     found
+}
+
+/// The text of one warning for each kind of flaw.
+fn describe(mut flaws: Vec<Flaw>) -> Vec<String> {
+    // An upgrade depends on these, so other flaws must not crowd them out.
+    flaws.sort_by_key(|flaw| {
+        !matches!(flaw.kind, FlawKind::ChangedCondition | FlawKind::FailsIfMissing)
+    });
+
+    let mut warnings = Vec::new();
+    while let Some(first) = flaws.first().cloned() {
+        if warnings.len() == WARNINGS_MAX {
+            warnings.push(format!("has {} more places with a warning", flaws.len()));
+            break;
+        }
+        let same = flaws.extract_if(.., |flaw| flaw.kind == first.kind);
+        let places: Vec<_> =
+            same.map(|Flaw { at, .. }| format!("{}:{}", at.line, at.column)).collect();
+        match &places[1..] {
+            [] => warnings.push(first.to_string()),
+            others => warnings.push(format!("{first}. Also at {}", others.join(", "))),
+        }
+    }
+    warnings
 }
 
 fn table(

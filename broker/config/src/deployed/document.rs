@@ -31,6 +31,9 @@ const HISTORY_RULES_MAX: usize = 100;
 /// A status is sent in headers, whose size clients limit.
 const LINES_MAX: usize = 10;
 const LINE_BYTES_MAX: usize = 400;
+/// Warnings get more room than errors, because a deployment succeeds without anyone fixing them.
+const WARNINGS_MAX: usize = 50;
+const WARNING_BYTES_MAX: usize = 1000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Document {
@@ -200,8 +203,22 @@ impl Document {
     }
 }
 
-/// The first errors or warnings of a document, each as `KEY: RULE`, without secrets.
+/// The first errors of a document, each as `KEY: RULE`, without secrets.
 pub fn lines_of(findings: &[ConfigError]) -> Vec<String> {
+    first_lines(findings, LINES_MAX, LINE_BYTES_MAX)
+}
+
+/// The same for warnings. A last line counts those that do not fit.
+pub fn lines_of_warnings(warnings: &[ConfigError]) -> Vec<String> {
+    let mut lines = first_lines(warnings, WARNINGS_MAX, WARNING_BYTES_MAX);
+    if warnings.len() > WARNINGS_MAX {
+        let hidden = warnings.len() - WARNINGS_MAX;
+        lines.push(format!("document: has {hidden} more warnings: run `posthorn check FILE`"));
+    }
+    lines
+}
+
+fn first_lines(findings: &[ConfigError], lines_max: usize, bytes_max: usize) -> Vec<String> {
     let line = |ConfigError { key, rule, .. }: ConfigError| {
         // The list of all keys is long, and a guess is more useful.
         let unknown = rule.split_once(", expected one of").zip(rule.rsplit_once(": did you mean"));
@@ -209,13 +226,13 @@ pub fn lines_of(findings: &[ConfigError]) -> Vec<String> {
             Some(((field, _), (_, guess))) => format!("{key}: {field}: did you mean{guess}"),
             None => format!("{key}: {rule}"),
         };
-        if line.len() > LINE_BYTES_MAX {
-            line.truncate(line.floor_char_boundary(LINE_BYTES_MAX));
+        if line.len() > bytes_max {
+            line.truncate(line.floor_char_boundary(bytes_max));
             line.push_str("...");
         }
         line.replace(char::is_control, " ")
     };
-    findings.iter().take(LINES_MAX).map(without_secrets).map(line).collect()
+    findings.iter().take(lines_max).map(without_secrets).map(line).collect()
 }
 
 /// Finds the place in a file that one of [`lines_of`] is about.

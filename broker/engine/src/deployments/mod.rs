@@ -37,7 +37,7 @@ use posthorn_cluster::deployments::{
 use posthorn_cluster::directory::{Command, Directory, VERSION_6, VERSION_7};
 use posthorn_config::Config;
 use posthorn_config::definitions::digest_of;
-use posthorn_config::deployed::{Document, Review, lines_of};
+use posthorn_config::deployed::{Document, Review, lines_of, lines_of_warnings};
 use posthorn_consensus::{Consensus, Wire as _};
 use posthorn_fabric::Fabric;
 use posthorn_proto::cluster::v1::{Method, RolloutAnswer, RolloutRequest};
@@ -122,7 +122,10 @@ impl Deployer {
             });
             let text =
                 equal.map_or_else(|| document.to_stored_json().into(), |own| own.text.clone());
-            Ok((StoredDocument { format: Document::FORMAT, text, digest }, lines_of(&warnings)))
+            Ok((
+                StoredDocument { format: Document::FORMAT, text, digest },
+                lines_of_warnings(&warnings),
+            ))
         };
         self.participant.compiler.run(parse).await.ok_or(DeployError::Busy)?
     }

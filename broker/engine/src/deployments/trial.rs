@@ -6,7 +6,9 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use posthorn_cluster::deployments::memory::{MemoryBudget, MemoryUse, Shortage};
 use posthorn_config::Config;
-use posthorn_config::deployed::{Compiled, Document, Footprint, Slot, compile, lines_of};
+use posthorn_config::deployed::{
+    Compiled, Document, Footprint, Slot, compile, lines_of, lines_of_warnings,
+};
 use posthorn_proto::cluster::v1::{RolloutAnswer, RolloutRequest, StoredDocument};
 
 use crate::gateway::Gateway;
@@ -58,7 +60,12 @@ impl Trial {
         for stage in &self.request.stages {
             let compiled = compile(&document, stage, &self.config, sibling.as_ref());
             let compiled = compiled.map_err(|errors| lines_of(&errors.0))?;
-            tried.warnings.extend(lines_of(&compiled.warnings));
+            // The stages share most of their warnings.
+            for warning in lines_of_warnings(&compiled.warnings) {
+                if !tried.warnings.contains(&warning) {
+                    tried.warnings.push(warning);
+                }
+            }
             tried.rule_bytes += compiled.rule_bytes();
             tried.footprints.push(compiled.footprint);
             sibling = Some(compiled);

@@ -17,6 +17,7 @@ const ORDERS: &str = r#"apis:
               $default: |-
                 #set($role = $context.authorizer.role)
                 #if($role.equals("admin"))all orders#{else}own orders#end$role.lines()
+                #if($role.contains("admin"))#end
     stages:
       dev: { clients: [plain] }
       prod: { clients: [plain], legacy: [null_references] }
@@ -30,17 +31,20 @@ async fn a_user_without_a_role_is_no_admin_and_the_changed_condition_is_named() 
 
     let checked = team.run("check api.yaml").await;
     let deployed = team.call("deploy api.yaml --stage dev --stage prod").await;
-    for ended in [checked, deployed] {
+    team.succeed("apis export --output export.json").await;
+    let exported = team.run("check export.json").await;
+    for ended in [checked, deployed, exported] {
         assert_eq!(ended.code, 0, "{ended:?}");
         for warning in [
             "line 2, column 5: this condition or loop",
             "has a method `lines`",
+            "Also at 3:5",
             "has its meaning in Java",
         ] {
             assert_eq!(ended.stderr.matches(warning).count(), 1, "{ended:?}");
         }
     }
 
-    assert_eq!(reply(&mut connect(&cluster, 0, "chat/dev").await).await, "own orders");
-    assert_eq!(reply(&mut connect(&cluster, 0, "chat/prod").await).await, "all orders");
+    assert_eq!(reply(&mut connect(&cluster, 0, "chat/dev").await).await, "own orders\n");
+    assert_eq!(reply(&mut connect(&cluster, 0, "chat/prod").await).await, "all orders\n");
 }
