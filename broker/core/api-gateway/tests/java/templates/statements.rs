@@ -51,10 +51,11 @@ const REFERENCES: &[&str] = &[
     "\\$$s;",
     "$foreach.index/$foreach.hasNext/$foreach.first/$foreach.last;",
     "$foreach.parent.count/$foreach.topmost.count/$velocityCount/$velocityHasNext;",
-    "$block;",
     "‹text$›;",
     "‹item$›;",
-    "‹change›",
+    // These two must not follow a backslash: see the manual's differences.
+    "<$block;",
+    "<‹change›",
 ];
 
 const ASSIGNMENTS: &[&str] = &[
