@@ -208,7 +208,8 @@ pub fn lines_of(findings: &[ConfigError]) -> Vec<String> {
     first_lines(findings, LINES_MAX, LINE_BYTES_MAX)
 }
 
-/// The same for warnings. A last line counts those that do not fit.
+/// The first warnings of a document, each as `KEY: RULE`, without secrets. A last line counts those
+/// that do not fit.
 pub fn lines_of_warnings(warnings: &[ConfigError]) -> Vec<String> {
     let mut lines = first_lines(warnings, WARNINGS_MAX, WARNING_BYTES_MAX);
     if warnings.len() > WARNINGS_MAX {
