@@ -82,8 +82,10 @@ pub(super) async fn call(
     };
 
     // If the status hides the failure, operators would not learn of it from a response.
-    let is_success = (200..300).contains(&status);
-    let reported_failure = failure.as_ref().filter(|_| is_success).map(ToString::to_string);
+    let reported_failure = match &failure {
+        Some(failure) if (200..300).contains(&status) => Some(failure.to_string()),
+        _ => None,
+    };
 
     match (reply, failure) {
         (None, Some(failure)) => Err(failure),

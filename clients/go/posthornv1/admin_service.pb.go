@@ -3143,7 +3143,7 @@ type StageSummary struct {
 	// The connections that have ended in the last two minutes. `rejected` counts those that the client has ended
 	// without a normal closure.
 	Ends *ClientHealth `protobuf:"bytes,11,opt,name=ends,proto3" json:"ends,omitempty"`
-	// What was steady in the last half hour, and has stopped. The alert `PosthornStageGoesQuiet` has the same conditions.
+	// The activities that were steady in the last half hour, and have stopped. The alert `PosthornStageGoesQuiet` has the same conditions.
 	Stopped       []Activity `protobuf:"varint,12,rep,packed,name=stopped,proto3,enum=posthorn.v1.Activity" json:"stopped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -138,7 +138,8 @@ fn a_client_that_would_miss_a_reply_is_closed() {
 
 #[test]
 fn an_end_discards_the_messages_that_no_socket_and_no_other_node_has() {
-    let (mut out, now) = (Effects::default(), Instant::now());
+    let mut out = Effects::default();
+    let now = Instant::now();
     let mut sessions = [Session::new(&budget(), None), reliable(), protected()];
     for session in &mut sessions {
         assert!((0..3).all(|_| post(session, 10).is_ok()));

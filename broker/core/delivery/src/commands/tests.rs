@@ -95,7 +95,8 @@ fn a_close_that_fails_returns_the_rights_of_a_client_unless_it_is_banned() {
 #[test]
 fn a_standby_does_not_get_a_removal_whose_notice_does_not_fit() {
     for free_places in [0, 1] {
-        let (node, removed) = (node(&[HERE, OTHER]), Results::new());
+        let node = node(&[HERE, OTHER]);
+        let removed = Results::new();
         let handle = open_protected(&node, 1).remove(0);
         handle.with(|session, _| session.profile.client_mut().unwrap().is_extended = true);
         let post = publish("room", "unacknowledged").command;

@@ -192,9 +192,9 @@ mod tests {
                 for user in ["ann", "ben"] {
                     let latest = members
                         .values()
-                        .filter(|one| one.user.as_deref() == Some(user) && !one.is_unlisted)
-                        .max_by_key(|one| (one.data_since_ms, one.connection));
-                    let name = latest.and_then(|one| Some(one.data.as_ref()?["name"].clone()));
+                        .filter(|member| member.user.as_deref() == Some(user) && !member.is_unlisted)
+                        .max_by_key(|member| (member.data_since_ms, member.connection));
+                    let name = latest.and_then(|member| Some(member.data.as_ref()?["name"].clone()));
                     prop_assert_eq!(shown(&online, user), name);
                     prop_assert_eq!(online.users.contains_key(user), latest.is_some());
                 }
