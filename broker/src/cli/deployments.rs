@@ -4,9 +4,10 @@
 //! is enough.
 
 mod arguments;
-mod backup;
 mod change;
 mod deploy;
+mod export;
+mod restore;
 mod service;
 mod stages;
 
@@ -28,8 +29,8 @@ async fn apis(command: ApisCommand) -> Result<(), Exit> {
         ApisCommand::List(arguments) => stages::list(&arguments).await,
         ApisCommand::Get(arguments) => stages::get(&arguments).await,
         ApisCommand::Remove(arguments) => stages::remove(&arguments).await,
-        ApisCommand::Export(arguments) => backup::export(&arguments).await,
-        ApisCommand::Restore(arguments) => backup::restore(&arguments).await,
+        ApisCommand::Export(arguments) => export::export(&arguments).await,
+        ApisCommand::Restore(arguments) => restore::restore(&arguments).await,
     }
 }
 

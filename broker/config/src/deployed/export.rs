@@ -1,6 +1,11 @@
-//! An *export*: a backup of the APIs that teams have deployed to the running cluster, for restoring
-//! them to another cluster. It has the current *document* (the API's definition) of each deployed
-//! stage.
+//! An *export*: a backup of what users have stored in the running cluster, for restoring it to
+//! another cluster. It has the deployed APIs and the bans.
+//!
+//! Release 0.8.0 and earlier write only `revision` and `stages`, and ignore all other fields. So
+//! `stages` repeats the current *document* (the API's definition) of each deployed stage, and the
+//! other fields are optional.
+
+mod records;
 
 use std::io;
 use std::path::Path;
@@ -17,6 +22,11 @@ use crate::loading::fallback;
 use crate::parsing::error::ConfigError;
 use crate::parsing::findings::{ConfigErrors, Findings};
 
+pub use self::records::{
+    BanKind, ExportOrigin, ExportedApi, ExportedAssignment, ExportedBan, ExportedDeployment,
+    ExportedHistory, ExportedPrecedence,
+};
+
 /// The size limit for reading an export. It is more than a cluster can store.
 const BYTES_MAX: u64 = 1 << 30;
 
@@ -25,8 +35,23 @@ const BYTES_MAX: u64 = 1 << 30;
 pub struct Export<D = Value> {
     /// The version of the file's format.
     pub posthorn_export: u32,
+    /// The cluster's ID and the number of changes to its deployments, as `ID-NUMBER`.
     pub revision: String,
+    /// `None` if the export is from release 0.8.0 or earlier. It then has only `stages`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<ExportOrigin>,
+    /// A sentence for each part that the export lacks, because its caller may not read it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omissions: Vec<String>,
+    /// The stages, except those that are being removed. Users may edit this list. So it decides
+    /// which stages exist and what they serve, even if `apis` disagrees.
     pub stages: Vec<ExportedStage<D>>,
+    /// The past of the APIs in `stages`.
+    #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
+    pub apis: Vec<ExportedApi<D>>,
+    /// The bans that had not ended, also those of APIs from files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bans: Vec<ExportedBan>,
 }
 
 /// One stage of an export, with the number and the document of its current deployment.
@@ -85,6 +110,31 @@ impl Export {
         let ((), warnings) =
             findings.finish(Some(())).map_err(|errors| ConfigErrors(in_file(errors.0)))?;
         Ok(in_file(warnings))
+    }
+}
+
+impl<D> Export<D> {
+    /// Returns an export with only the fields of release 0.8.0.
+    pub fn of_stages(revision: String, stages: Vec<ExportedStage<D>>) -> Export<D> {
+        Export {
+            posthorn_export: Export::FORMAT,
+            revision,
+            origin: None,
+            omissions: Vec::new(),
+            stages,
+            apis: Vec::new(),
+            bans: Vec::new(),
+        }
+    }
+
+    /// Whether there is nothing to restore.
+    pub fn is_empty(&self) -> bool {
+        self.stages.is_empty() && self.bans.is_empty()
+    }
+
+    /// Returns the ID of the exported cluster. Each generation of a cluster has another ID.
+    pub fn cluster_id(&self) -> &str {
+        self.revision.split_once('-').map_or("", |(cluster_id, _)| cluster_id)
     }
 }
 

@@ -20,6 +20,9 @@ pub use crate::deployed::catalog::{
 };
 pub use crate::deployed::compile::{CompiledStage, compile};
 pub use crate::deployed::document::{Document, error_lines, locate, warning_lines};
-pub use crate::deployed::export::{Export, ExportedStage};
+pub use crate::deployed::export::{
+    BanKind, Export, ExportOrigin, ExportedApi, ExportedAssignment, ExportedBan,
+    ExportedDeployment, ExportedHistory, ExportedPrecedence, ExportedStage,
+};
 pub use crate::deployed::footprint::Footprint;
 pub use crate::deployed::review::{Difference, Review};

@@ -323,5 +323,5 @@ fn export(deployments: &Deployments, revision: Revision, file: &Path) -> std::io
             });
         }
     }
-    Export { posthorn_export: Export::FORMAT, revision: revision.to_string(), stages }.save(file)
+    Export::of_stages(revision.to_string(), stages).save(file)
 }

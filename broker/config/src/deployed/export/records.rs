@@ -1,0 +1,109 @@
+//! The parts of an *export* (a backup of deployed APIs and bans) that release 0.8.0 does not have.
+//!
+//! A *deployment* is one numbered version of an API, and its *document* is the API's definition.
+//! Each *stage* (an instance of the API, such as `prod`) serves one deployment. Times count from
+//! 1970.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// Where and when an export was taken.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportOrigin {
+    /// The setting `cluster.name`. It is empty if a data directory does not record it.
+    pub cluster_name: String,
+    pub cluster_id: String,
+    /// The name of the cluster's cell, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cell: Option<String>,
+    /// The setting `cluster.generation`.
+    pub generation: u64,
+    pub taken_at_ms: u64,
+    /// The index of the last entry of the replicated log that the export includes. Of two exports
+    /// with the same `cluster_id`, the one with the higher index is the newer one.
+    pub log_index: u64,
+}
+
+/// The stored deployments of one API, and the histories of its stages.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportedApi<D = Value> {
+    pub api_id: String,
+    /// The deployments, in the order of their numbers. They include the current ones.
+    pub deployments: Vec<ExportedDeployment<D>>,
+    pub stages: Vec<ExportedHistory>,
+    /// `None` if the API was last deployed before protocol version 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub precedence: Option<ExportedPrecedence>,
+}
+
+/// One stored deployment. Its document is in the form in which the cluster stores it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportedDeployment<D = Value> {
+    pub number: u64,
+    pub author: String,
+    pub at_ms: u64,
+    pub note: String,
+    pub document: D,
+}
+
+/// The deployments that one stage has served.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportedHistory {
+    pub name: String,
+    /// The current deployment comes first. The second is the target of a rollback.
+    pub history: Vec<ExportedAssignment>,
+}
+
+/// The assignment of a deployment to a stage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportedAssignment {
+    pub deployment: u64,
+    pub author: String,
+    pub at_ms: u64,
+    pub note: String,
+}
+
+/// Decides whether a deployed API or an API from a node's files gets a name that both use.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportedPrecedence {
+    /// Whether a file with the same API ID may hide the API.
+    pub is_behind_file: bool,
+    /// The stages that were deployed before any API from a file had a stage of the same name.
+    pub first_stages: Vec<String>,
+}
+
+/// A ban, which keeps clients out of one stage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportedBan {
+    pub api_id: String,
+    pub stage: String,
+    pub kind: BanKind,
+    /// A user, or for [`BanKind::Address`] a network such as `192.0.2.0/24`.
+    pub subject: String,
+    /// When the ban ends. `None` if it holds until it is lifted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until_s: Option<u64>,
+    /// Tokens that were issued before this time are revoked. Only [`BanKind::Tokens`] has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issued_before_s: Option<u64>,
+    pub made_at_s: u64,
+    pub made_by: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub note: String,
+    /// The code with which the ban closes open connections. `None` for the default of its kind.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub close_code: Option<u16>,
+    /// The reason that goes with `close_code`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub close_reason: String,
+}
+
+/// The clients that a ban applies to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BanKind {
+    /// The older tokens of a user.
+    Tokens,
+    User,
+    Address,
+}
