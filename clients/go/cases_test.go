@@ -230,6 +230,8 @@ func (r *caseRun) answer(_ any, stream grpc.ServerStream) error {
 		return stream.SendMsg(&pb.PublishResponse{Position: "unknown to a post"})
 	case step.Fault == "proxy":
 		return refusal(codes.Unavailable, "", 0)(stream)
+	case step.Fault == "proxy_error":
+		return refusal(codes.Unknown, "", 0)(stream)
 	case step.Code != "":
 		var code codes.Code
 		if err := code.UnmarshalJSON([]byte(strconv.Quote(strings.ToUpper(step.Code)))); err != nil {

@@ -152,7 +152,11 @@ func (f *failure) classify(wasSent, isForGroups bool) {
 	case codes.ResourceExhausted:
 		// CLIENT_TOO_SLOW is missing, because one slow client must not hold up the backend.
 		f.isTransient = f.Reason == "THROTTLED" || f.Reason == "OVERLOADED"
-	case codes.Internal, codes.Unknown, codes.DataLoss:
+	case codes.Unknown:
+		// gRPC reports a proxy's HTTP status 500 in this way. The proxy may have passed the request on.
+		isFromProxy := f.Reason == "" && wasSent
+		f.isTransient, f.blamesNode, f.isUnknown = isFromProxy, isFromProxy, wasSent
+	case codes.Internal, codes.DataLoss:
 		f.isUnknown = wasSent
 	}
 }

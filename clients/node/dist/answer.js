@@ -1,6 +1,6 @@
 // Interprets what an address has answered, and names the mistake if it is not a node's API listener.
 import { isRecord } from './checks.js';
-import { AddressError, PosthornError } from './errors.js';
+import { AddressError, PosthornError, ProxyError } from './errors.js';
 import { keeps } from './legacy.js';
 import { answeredError } from './policy.js';
 /** For answers that lack a code, such as those of a proxy. */
@@ -39,6 +39,8 @@ export function replyOf(method, { status, headers, content }) {
         throw strangerError(message);
     if (status < 400 || status === 404 || status === 405)
         throw new AddressError('unimplemented', message);
+    if (status >= 500 && !CODES[status])
+        throw new ProxyError('unknown', message, { reason: String(reason), isOutcomeUnknown: true, retryAfterMs });
     throw answeredError(method, CODES[status] ?? 'unknown', String(reason), message, retryAfterMs);
 }
 /** The outcome is unknown, because a proxy may have passed the request on. */

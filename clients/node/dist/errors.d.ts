@@ -20,4 +20,7 @@ export declare class PosthornError extends Error {
 /** The address or its settings of TLS are wrong, so only another address can help. */
 export declare class AddressError extends PosthornError {
 }
+/** A proxy has answered with a status such as 500. It may have passed the request on. */
+export declare class ProxyError extends PosthornError {
+}
 export {};

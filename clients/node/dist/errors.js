@@ -37,3 +37,6 @@ export class PosthornError extends Error {
 /** The address or its settings of TLS are wrong, so only another address can help. */
 export class AddressError extends PosthornError {
 }
+/** A proxy has answered with a status such as 500. It may have passed the request on. */
+export class ProxyError extends PosthornError {
+}

@@ -31,5 +31,5 @@ export declare function affinityOf(request: Fields): string;
 /** Interprets an error with which a node or a proxy has answered. */
 export declare function answeredError(method: string, code: string, reason: string, message: string, retryAfterMs?: number): PosthornError;
 /** `too_slow` is missing, because one slow client must not hold up the backend. */
-export declare function isTransient({ kind, code, reason, attempts }: PosthornError): boolean;
-export declare function blamesNode({ kind, reason }: PosthornError): boolean;
+export declare function isTransient(error: PosthornError): boolean;
+export declare function blamesNode(error: PosthornError): boolean;

@@ -1,6 +1,6 @@
 // Decides which calls may be repeated after which failures. The rules are tested with clients/failure-cases.json.
 import { randomUUID } from 'node:crypto';
-import { PosthornError } from './errors.js';
+import { PosthornError, ProxyError } from './errors.js';
 import { keeps } from './legacy.js';
 /** A service can give these reasons after a part of the call has had its effect. */
 const LATE_REASONS = new Map([
@@ -58,11 +58,14 @@ export function answeredError(method, code, reason, message, retryAfterMs = 0) {
     return new PosthornError(code, message, { reason, isOutcomeUnknown, retryAfterMs });
 }
 /** `too_slow` is missing, because one slow client must not hold up the backend. */
-export function isTransient({ kind, code, reason, attempts }) {
+export function isTransient(error) {
+    const { kind, code, reason, attempts } = error;
     if (reason === 'CELL_UNREACHABLE')
         return attempts < CELL_ATTEMPTS_MAX;
-    return kind === 'unavailable' || kind === 'throttled' || code === 'canceled';
+    return kind === 'unavailable' || kind === 'throttled' || code === 'canceled' || error instanceof ProxyError;
 }
-export function blamesNode({ kind, reason }) {
-    return kind === 'unavailable' && ['', 'DRAINING', 'NO_QUORUM'].includes(reason);
+export function blamesNode(error) {
+    if (error instanceof ProxyError)
+        return true;
+    return error.kind === 'unavailable' && ['', 'DRAINING', 'NO_QUORUM'].includes(error.reason);
 }

@@ -3,7 +3,7 @@
 import type { IncomingHttpHeaders } from 'node:http';
 
 import { isRecord } from './checks.js';
-import { AddressError, PosthornError } from './errors.js';
+import { AddressError, PosthornError, ProxyError } from './errors.js';
 import { keeps } from './legacy.js';
 import { answeredError } from './policy.js';
 
@@ -47,6 +47,7 @@ export function replyOf<Reply>(method: string, { status, headers, content }: Ans
   const message = `the answer is HTTP ${status} without a reply of the API${quote}: ${QUESTION}`;
   if (status < 300) throw strangerError(message);
   if (status < 400 || status === 404 || status === 405) throw new AddressError('unimplemented', message);
+  if (status >= 500 && !CODES[status]) throw new ProxyError('unknown', message, { reason: String(reason), isOutcomeUnknown: true, retryAfterMs });
   throw answeredError(method, CODES[status] ?? 'unknown', String(reason), message, retryAfterMs);
 }
 

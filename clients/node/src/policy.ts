@@ -2,7 +2,7 @@
 
 import { randomUUID } from 'node:crypto';
 
-import { PosthornError } from './errors.js';
+import { PosthornError, ProxyError } from './errors.js';
 import { keeps } from './legacy.js';
 
 /** A `message` has its key in the request, and a `change` in a header. `once` is repeated only if it had no effect. */
@@ -77,11 +77,13 @@ export function answeredError(method: string, code: string, reason: string, mess
 }
 
 /** `too_slow` is missing, because one slow client must not hold up the backend. */
-export function isTransient({ kind, code, reason, attempts }: PosthornError): boolean {
+export function isTransient(error: PosthornError): boolean {
+  const { kind, code, reason, attempts } = error;
   if (reason === 'CELL_UNREACHABLE') return attempts < CELL_ATTEMPTS_MAX;
-  return kind === 'unavailable' || kind === 'throttled' || code === 'canceled';
+  return kind === 'unavailable' || kind === 'throttled' || code === 'canceled' || error instanceof ProxyError;
 }
 
-export function blamesNode({ kind, reason }: PosthornError): boolean {
-  return kind === 'unavailable' && ['', 'DRAINING', 'NO_QUORUM'].includes(reason);
+export function blamesNode(error: PosthornError): boolean {
+  if (error instanceof ProxyError) return true;
+  return error.kind === 'unavailable' && ['', 'DRAINING', 'NO_QUORUM'].includes(error.reason);
 }

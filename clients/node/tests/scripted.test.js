@@ -61,6 +61,7 @@ function scripted(script, seen, stop) {
     if (fault === 'cancel') return stop.abort();
     if (fault === 'break') return request.socket.destroy();
     if (fault === 'proxy') return response.writeHead(502).end('<h1>Bad Gateway</h1>');
+    if (fault === 'proxy_error') return response.writeHead(500).end('Internal Server Error');
     if (fault) return trickle(request.socket, fault, JSON.stringify(success));
     if (later_release) return response.writeHead(200, { 'posthorn-reply': '1' }).end(JSON.stringify({ ...success, addedLater: 1 }));
     if (code) response.writeHead(STATUS[code] ?? 400, { 'posthorn-reason': reason, 'grpc-retry-pushback-ms': pushback });

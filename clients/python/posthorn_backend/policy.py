@@ -101,13 +101,17 @@ def outcome_of(method: str, response: httpx.Response | Exception) -> Json | Fail
         body = response.json()
     if isinstance(body, dict) and status == 200 and ("posthorn-reply" in response.headers or _is_reply(method, body)):
         return body
+    is_proxy_error = False
     if status == 200 or not isinstance(body, dict) or body.get("code") not in _CODES.values():
         said = f" ({body['message']!r:.200})" if isinstance(body, dict) and "message" in body else ""
         message = f"HTTP {status} without a reply of the API{said}"
         if status < 500 and status not in _PROXY_CODES and status != 408:
             return _misdirected(message, status)
         body = {"code": _PROXY_CODES.get(status, "unknown"), "message": message}
+        is_proxy_error = status >= 500
     failure = failure_of(method, body["code"], response.headers.get("posthorn-reason", ""), body.get("message", ""))
+    if is_proxy_error:
+        failure.is_transient = failure.blames_node = True
     pushback = response.headers.get("grpc-retry-pushback-ms", "0")
     if pushback.isdecimal():
         failure.error.retry_after_s = int(pushback) / 1000

@@ -56,6 +56,8 @@ class ScriptedNode(BaseHTTPRequestHandler):
                 self.rfile.read()
             case "proxy":
                 self.answer(502, "Bad Gateway", {})
+            case "proxy_error":
+                self.answer(500, "Internal Server Error", {})
             case "too_large":
                 self.answer(400, '{"code":"invalid_argument"}', {"reason": "PAYLOAD_TOO_LARGE"})
             case "slow_head":

@@ -130,6 +130,8 @@ final class Failure extends Exception {
   private static boolean canPass(Status.Code code, String reason) {
     return switch (code) {
       case UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED -> true;
+      // gRPC reports a proxy's HTTP status 500 in this way.
+      case UNKNOWN -> reason.isEmpty();
       // Not CLIENT_TOO_SLOW, because one slow client must not hold up the backend.
       case RESOURCE_EXHAUSTED -> reason.equals("THROTTLED") || reason.equals("OVERLOADED");
       default -> false;

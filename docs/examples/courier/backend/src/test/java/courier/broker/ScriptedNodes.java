@@ -122,6 +122,7 @@ final class ScriptedNodes implements AutoCloseable {
       case "slow_head", "slow_body" -> call.sendHeaders(new Metadata());
       case "cancel" -> caller.interrupt();
       case "proxy" -> call.close(Status.UNAVAILABLE, new Metadata());
+      case "proxy_error" -> call.close(Status.UNKNOWN, new Metadata());
       case "too_large" -> reject(call, Status.Code.INVALID_ARGUMENT, "PAYLOAD_TOO_LARGE", null);
       default -> throw new IllegalArgumentException("unknown fault " + step.fault);
     }
