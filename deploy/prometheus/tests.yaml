@@ -764,6 +764,33 @@ tests:
           - { labels: '{alertname="PosthornDefinitionsDiffer",api="changed"}', value: 1 }
           - { labels: '{alertname="PosthornDefinitionsDiffer",api="missing"}', value: 1 }
 
+  - name: PosthornReplicasDiffer, but not for bans that keep changing or a node that is not ready
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_deployments_digest{job="posthorn",instance="0",installation="deployments"}', values: '4000000001x40' }
+      - { series: 'posthorn_deployments_digest{job="posthorn",instance="1",installation="deployments"}', values: '4000000002x40' }
+      - { series: 'posthorn_ready{job="posthorn",instance="0",installation="deployments"}', values: '1x40' }
+      - { series: 'posthorn_ready{job="posthorn",instance="1",installation="deployments"}', values: '1x40' }
+      - { series: 'posthorn_bans_digest{job="posthorn",instance="2",installation="bans"}', values: '0x40' }
+      - { series: 'posthorn_bans_digest{job="posthorn",instance="3",installation="bans"}', values: '7x40' }
+      - { series: 'posthorn_ready{job="posthorn",instance="2",installation="bans"}', values: '1x40' }
+      - { series: 'posthorn_ready{job="posthorn",instance="3",installation="bans"}', values: '1x40' }
+      - { series: 'posthorn_bans_digest{job="posthorn",instance="4",installation="busy"}', values: '1+2x40' }
+      - { series: 'posthorn_bans_digest{job="posthorn",instance="5",installation="busy"}', values: '2+2x40' }
+      - { series: 'posthorn_ready{job="posthorn",instance="4",installation="busy"}', values: '1x40' }
+      - { series: 'posthorn_ready{job="posthorn",instance="5",installation="busy"}', values: '1x40' }
+      - { series: 'posthorn_deployments_digest{job="posthorn",instance="6",installation="joining"}', values: '5x40' }
+      - { series: 'posthorn_deployments_digest{job="posthorn",instance="7",installation="joining"}', values: '6x40' }
+      - { series: 'posthorn_ready{job="posthorn",instance="6",installation="joining"}', values: '1x40' }
+      - { series: 'posthorn_ready{job="posthorn",instance="7",installation="joining"}', values: '0x40' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing",installation!="joining"} or ALERTS{alertname="PosthornReplicasDiffer"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="PosthornReplicasDiffer",severity="page",installation="deployments"}', value: 1 }
+          - { labels: '{alertname="PosthornReplicasDiffer",severity="page",installation="bans"}', value: 1 }
+
   - name: PosthornDiskLow, although the node exits after one sample
     interval: 15s
     input_series:

@@ -642,6 +642,20 @@ groups:
           description: 'Clients and backends get different results at different nodes.'
           runbook: docs/runbook.md#posthorndefinitionsdiffer
           runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthorndefinitionsdiffer{{ end }}'
+      # Nodes are scraped at different moments, so a digest counts only once it has stopped changing.
+      - alert: PosthornReplicasDiffer
+        expr: >-
+          count by (job, installation) (count_values by (job, installation) ("digest",
+          posthorn_deployments_digest and changes(posthorn_deployments_digest[2m]) == 0 and posthorn_ready == 1)) > 1
+          or count by (job, installation) (count_values by (job, installation) ("digest",
+          posthorn_bans_digest and changes(posthorn_bans_digest[2m]) == 0 and posthorn_ready == 1)) > 1
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: 'The nodes of {{ or $labels.installation $labels.job }} have different deployments or bans'
+          description: 'The nodes belong to two clusters, or some have started with older copies of their disks.'
+          runbook: docs/runbook.md#posthornreplicasdiffer
+          runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornreplicasdiffer{{ end }}'
       - alert: PosthornDeploymentUnserved
         expr: max by (job, installation) (posthorn_deployment_problems{kind="unserved"}) > 0
         for: 2m
