@@ -211,7 +211,7 @@ async fn the_autoscaler_leaves_room_to_lose_a_node() {
         // Three nodes with 10 % more than this have 27,997 clients, and two take 28,000.
         ("autoscaling.minReplicas=3", "8484"),
         ("autoscaling.minReplicas=5", "10181"),
-        ("autoscaling.minReplicas=1,cluster.initialVoters=1", "6363"),
+        ("autoscaling.minReplicas=1,cluster.initialVoters=1,config.cluster.voters_max=1", "6363"),
         ("config.edge.connections_max=2200000", "1333333"),
         ("config.edge.connections_max=none", "12000"),
         ("autoscaling.connectionsPerNode=13000", "13000"),
@@ -219,6 +219,42 @@ async fn the_autoscaler_leaves_room_to_lose_a_node() {
         let release = Release::with(&format!("autoscaling.enabled=true,{settings}")).await;
         let metric = &release.object("HorizontalPodAutoscaler")["spec"]["metrics"][0];
         assert_eq!(metric["pods"]["target"]["averageValue"], target, "{settings}");
+    }
+}
+
+#[tokio::test]
+async fn the_autoscaler_cannot_shrink_a_cluster_out_of_its_quorum() {
+    let kubernetes = tools::kubernetes().await;
+    let five = "config.cluster.voters_max=5";
+    let variable = "extraEnv[0].name=POSTHORN_CLUSTER__VOTERS_MAX,extraEnv[0].value=1";
+    // The advice has the values for `minReplicas` and for `voters_max`.
+    for (least, most, settings, advice) in [
+        (1, 2, "", None),
+        (1, 3, "", Some((3, 1))),
+        (2, 5, "", Some((3, 1))),
+        (1, 5, "config.cluster.voters_max=null", Some((3, 1))),
+        (3, 5, "", None),
+        (1, 5, "config.cluster.voters_max=1", None),
+        (1, 5, variable, None),
+        (2, 4, five, Some((3, 1))),
+        (3, 4, five, None),
+        (3, 5, five, Some((5, 3))),
+        (4, 5, five, None),
+    ] {
+        let range = format!("autoscaling.minReplicas={least},autoscaling.maxReplicas={most}");
+        let settings = format!("autoscaling.enabled=true,cluster.initialVoters=1,{range},{settings}");
+        let mut helm = kubernetes.command("helm");
+        helm.arg("template").arg(deploy("helm/posthorn")).args(["--set", &settings]);
+        helm.arg("--values").arg(deploy("kubernetes/values.yaml"));
+        let output = helm.output().await.unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.success(), advice.is_none(), "{settings}: {error}");
+        if let Some((replicas, voters)) = advice {
+            let advice = format!(
+                "set autoscaling.minReplicas to {replicas}, or config.cluster.voters_max to {voters}"
+            );
+            assert!(error.contains(&advice), "{settings}: {error}");
+        }
     }
 }
 

@@ -215,6 +215,7 @@ networkPolicy:
 # posthorn_connections. A node that is removed closes its clients.
 autoscaling:
   enabled: false
+  # Keep a pod for each voter: at least `config.cluster.voters_max`, which is 3 unless `cluster.initialVoters` is 5.
   minReplicas: 3
   maxReplicas: 5
   # The mean that the autoscaler aims at. 0: low enough that the other nodes can take the clients of a lost one. For

@@ -312,6 +312,9 @@ file names.
 {{- if gt (int $most) (int .Values.certificates.nodesMax) }}
 {{- fail (printf "certificates.nodesMax: up to %d nodes can run, but only %d have certificates" (int $most) (int .Values.certificates.nodesMax)) }}
 {{- end }}
+{{- if .Values.autoscaling.enabled }}
+{{- include "posthorn.checkAutoscaling" . }}
+{{- end }}
 {{- if and (.Values.serviceAccount).existingName (.Values.serviceAccount).annotations }}
 {{- fail "serviceAccount.annotations: the chart does not change the account of serviceAccount.existingName: annotate it yourself" }}
 {{- end }}
@@ -323,6 +326,29 @@ file names.
 {{- end }}
 {{- if not .Values.config.principals }}
 {{- fail "config.principals: no one can call the API: add a principal, as shown in values.yaml" }}
+{{- end }}
+{{- end }}
+
+{{/* The number of voters at the autoscaler's largest size. It is odd, and a pod that stops for good does not reduce it. */}}
+{{- define "posthorn.votersWithAutoscaling" -}}
+{{- $cluster := (include "posthorn.config" . | fromYaml).cluster }}
+{{- $limit := $cluster.voters_max | default (len $cluster.initial_voters | max 3) }}
+{{- range .Values.extraEnv }}
+{{- if and (eq .name "POSTHORN_CLUSTER__VOTERS_MAX") .value }}{{ $limit = .value }}{{ end }}
+{{- end }}
+{{- $voters := min (int $limit) (int .Values.autoscaling.maxReplicas) }}
+{{- sub $voters (mod (add1 $voters) 2) }}
+{{- end }}
+
+{{/* Fails if the autoscaler can stop so many voters that the quorum is lost, at once or with the next restart of a pod. */}}
+{{- define "posthorn.checkAutoscaling" -}}
+{{- $voters := include "posthorn.votersWithAutoscaling" . | int }}
+{{- $least := int .Values.autoscaling.minReplicas }}
+{{- $quorum := div $voters 2 | add1 }}
+{{- if and (lt $least $voters) (le $least $quorum) }}
+{{- $problem := printf "the cluster can grow to %d voters, and would lose its quorum when it shrinks to %d, or at the next restart of a pod" $voters $least }}
+{{- $fewer := sub $least (mod (add1 $least) 2) }}
+{{- fail (printf "autoscaling.minReplicas: %s: set autoscaling.minReplicas to %d, or config.cluster.voters_max to %d" $problem $voters $fewer) }}
 {{- end }}
 {{- end }}
 
