@@ -190,6 +190,11 @@ impl LeaderClient {
         self.last_beat_response.lock().behind.contains(&node.0)
     }
 
+    /// Whether the leader last reported that it is about to give some learner a vote.
+    pub(crate) fn has_promotion_left(&self) -> bool {
+        self.last_beat_response.lock().has_promotion_left
+    }
+
     /// Returns the zones of the nodes, as the responses to beats have reported them.
     pub(crate) fn zones(&self) -> Arc<Zones> {
         self.leadership.known_zones.lock().clone()

@@ -125,12 +125,15 @@ impl ConsensusService {
     async fn handle_beat(&self, from: &PeerIdentity, request: Bytes) -> Result<Bytes, Refusal> {
         let beat = wire::BeatRequest::decode(request).map_err(bad_request)?;
         let run = NodeRun { node: NodeId(beat.node), incarnation: beat.incarnation };
+        let awaits_promotions = beat.awaits_promotions;
         let response = self.leadership.handle_beat(beat).await;
-        let response =
+        let mut response =
             response.ok_or_else(|| rejection(NOT_LEADER, "this node is not the leader"))?;
         if response.is_current {
             self.peer_versions.on_heartbeat(run, from.versions);
         }
+        response.has_promotion_left =
+            awaits_promotions && self.members.has_promotion_left(run.node);
         Ok(response.encode_to_vec().into())
     }
 

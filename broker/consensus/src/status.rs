@@ -111,7 +111,7 @@ impl Consensus {
     }
 
     /// Returns why this node is not ready. It is ready if it can register connections, and
-    /// `former_disk_votes` is false.
+    /// `awaits_voters` is false.
     ///
     /// A node may serve only while it holds a *lease*, which the leader renews.
     pub fn not_ready(&self) -> Option<NotReady> {
@@ -126,7 +126,7 @@ impl Consensus {
             Some(RunPhase::Serving | RunPhase::Paused) if self.lease_state.held().is_none() => {
                 Some(NotReady::Paused)
             }
-            Some(RunPhase::Serving | RunPhase::Paused) if self.former_disk_votes() => {
+            Some(RunPhase::Serving | RunPhase::Paused) if self.awaits_voters() => {
                 Some(NotReady::Joining)
             }
             Some(RunPhase::Serving | RunPhase::Paused) => None,
@@ -138,6 +138,12 @@ impl Consensus {
             Some(RunPhase::Joining) if !self.knows_leader() => Some(NotReady::NoLeader),
             Some(RunPhase::Joining) => Some(NotReady::Joining),
         }
+    }
+
+    /// Whether this node waits for a change of the voters that its start has made possible.
+    fn awaits_voters(&self) -> bool {
+        let awaits_promotions = !self.lease_state.promotion_wait.lock().is_over();
+        awaits_promotions || self.former_disk_votes()
     }
 
     /// Whether a data directory that this node has lost still counts as a voter. Each data

@@ -74,6 +74,7 @@ mod recovery;
 mod relays;
 mod reload;
 mod request_costs;
+mod resizing;
 mod revocation;
 mod shared_stages;
 mod slips;

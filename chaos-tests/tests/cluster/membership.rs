@@ -48,7 +48,8 @@ async fn nodes_join_in_any_order_and_the_lowest_ids_vote() {
     let api = cluster.node(2).at("api").to_string();
     let removals = [3, 4, 5].map(|node| tokio::spawn(remove_through(api.clone(), node)));
     for (removal, node) in removals.into_iter().zip(3..) {
-        assert_eq!(removal.await.unwrap(), (0, format!("node {node} removed\n")));
+        let (code, said) = removal.await.unwrap();
+        assert!(code == 0 && said.starts_with(&format!("node {node} removed\n")), "{said}");
         assert_eq!(cluster.take(node).wait().await.code(), Some(9));
     }
     assert_members(&cluster, 0, &[0, 1, 2], &[]).await;
@@ -198,7 +199,7 @@ async fn a_learner_and_a_voter_are_removed(cluster: &mut Cluster) {
     // Remove the leader itself.
     let leader = leader(cluster, 4).await;
     let (code, said) = remove(cluster, 4, leader).await;
-    assert_eq!((code, &*said), (0, &*format!("node {leader} removed\n")));
+    assert!(code == 0 && said.starts_with(&format!("node {leader} removed\n3 voters")), "{said}");
     let process = cluster.take(leader as usize);
     let log = process.log();
     assert_eq!(process.wait().await.code(), Some(9), "{log}");

@@ -131,7 +131,9 @@ impl Leadership {
         let leaving = beats.values().filter(|beat| beat.is_leaving).map(|beat| beat.node).collect();
         let behind = beats.values().filter(|beat| beat.is_behind).map(|beat| beat.node).collect();
         let applied_index = self.replica.applied_index().unwrap_or_default();
-        Some(BeatAnswer { is_current, zones, leaving, behind, applied_index })
+        // `ConsensusService` sets this for the beats of other nodes. A leader awaits no promotion.
+        let has_promotion_left = false;
+        Some(BeatAnswer { is_current, zones, leaving, behind, applied_index, has_promotion_left })
     }
 
     /// Records a beat once a quorum has confirmed this leader. Returns whether the run is current

@@ -18,6 +18,7 @@ use posthorn_cluster::directory::{Applied, DirectoryCommand};
 use posthorn_cluster::leases::liveness::BootTime;
 use posthorn_cluster::leases::replica_lag::{LagRemedy, ReplicaLag};
 use posthorn_cluster::leases::run_lifecycle::{RunAction, RunLifecycle};
+use posthorn_cluster::membership::promotions::PromotionWait;
 use posthorn_config::node::ClusterSettings;
 use posthorn_fabric::{Fabric, Peer};
 use posthorn_proto::cluster::v1::BeatRequest;
@@ -187,6 +188,7 @@ impl RunHolder {
             }
             LifecycleEvent::Acknowledged(run, sent_at, applied_at_leader) => {
                 self.check_replica(run, applied_at_leader);
+                self.check_promotions();
                 self.run_lifecycle.on_acknowledged(boot_now(), run, sent_at);
             }
             LifecycleEvent::Fenced(run) => self.run_lifecycle.on_evicted(run),
@@ -223,6 +225,21 @@ impl RunHolder {
             Some(LagRemedy::Probe) => self.registrar.probe(run),
             Some(LagRemedy::GiveUp) => self.run_lifecycle.on_evicted(run),
             None => (),
+        }
+    }
+
+    /// Notes whether the leader's latest response has reported a promotion to voter.
+    fn check_promotions(&self) {
+        let mut wait = self.lease_state.promotion_wait.lock();
+        if wait.is_over() {
+            return;
+        }
+        wait.on_response(boot_now(), self.leader_client.has_promotion_left());
+        if *wait == PromotionWait::TimedOut {
+            warn!(
+                "no longer waiting for the leader to add voters: \
+                 check `posthorn cluster status` before you stop another node"
+            );
         }
     }
 
@@ -320,6 +337,7 @@ impl RunHolder {
             zone: self.zone.clone(),
             is_leaving: self.lease_state.is_leaving.load(Ordering::Relaxed),
             is_behind: self.lag.is_behind(),
+            awaits_promotions: !self.lease_state.promotion_wait.lock().is_over(),
         };
 
         // Another node may be the new leader, or know of this run's eviction.

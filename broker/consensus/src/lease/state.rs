@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use posthorn_base::clock::boot_now;
 use posthorn_cluster::leases::liveness::BootTime;
 use posthorn_cluster::leases::run_lifecycle::RunPhase;
+use posthorn_cluster::membership::promotions::PromotionWait;
 use posthorn_types::ids::{NodeId, NodeRun};
 use posthorn_types::lease::LeaseStatus;
 use tokio::sync::{Notify, watch};
@@ -41,6 +42,8 @@ pub struct LeaseState {
     pub(crate) is_leaving: AtomicBool,
     /// Whether this node's replica does not keep up with Raft's log.
     pub(super) is_behind: AtomicBool,
+    /// The wait of this process until the cluster's voters are complete.
+    pub(crate) promotion_wait: Mutex<PromotionWait>,
     /// The highest log index that a leader has reported as applied, or 0.
     pub(crate) leader_index: AtomicU64,
 }
@@ -59,6 +62,7 @@ impl LeaseState {
             phase: Mutex::new(None),
             is_leaving: AtomicBool::new(false),
             is_behind: AtomicBool::new(false),
+            promotion_wait: Mutex::default(),
             leader_index: AtomicU64::new(0),
         }
     }

@@ -204,12 +204,9 @@ impl MembershipControl {
             //
             // Also wait until the change is committed. Before that, the next leader could dismiss
             // the node as absent, and let it rejoin.
-            let is_uncommitted = |stored: &StoredMembership| {
-                *stored.log_id() > self.raft.metrics().borrow_watched().last_applied
-            };
             while self
                 .observe_group()
-                .is_some_and(|(group, stored)| group.has_node(node) || is_uncommitted(&stored))
+                .is_some_and(|(group, stored)| group.has_node(node) || self.is_uncommitted(&stored))
             {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
@@ -229,6 +226,21 @@ impl MembershipControl {
                 Err(LeaderRequestError::Unknown("the node is still a member".to_owned()))
             }
         }
+    }
+
+    /// Whether this leader is about to give some learner a vote. Also true while it cannot tell, so
+    /// that the node that is `asking` asks again.
+    pub(crate) fn has_promotion_left(&self, asking: NodeId) -> bool {
+        let Some((group, stored)) = self.observe_group() else { return true };
+        if self.is_uncommitted(&stored) {
+            return true;
+        }
+        // A new leader has no planner before its first check of the group.
+        let planner = match &*self.planner.lock() {
+            Some(current) => current.planner.clone(),
+            None => MembershipPlanner::new(self.rules),
+        };
+        planner.has_promotion_left(boot_now(), asking, &group)
     }
 
     /// Takes one step after another whenever this node leads. Never returns.
@@ -330,6 +342,11 @@ impl MembershipControl {
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err("timed out waiting for the commit".to_owned()),
         }
+    }
+
+    /// Whether a membership is in this node's log, but may not be committed yet.
+    fn is_uncommitted(&self, stored: &StoredMembership) -> bool {
+        *stored.log_id() > self.raft.metrics().borrow_watched().last_applied
     }
 
     fn count_step(&self, step: MembershipStep) {

@@ -11,11 +11,13 @@ use posthorn_proto::v1::{
 };
 use serde_json::json;
 
-use crate::cli::api_client::access::ApiArguments;
+use crate::cli::api_client::access::{ApiAccess, ApiArguments};
 use crate::cli::operations::cluster::{drain_json, phase_of};
 use crate::cli::{Exit, print};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long `remove` waits until the leader has chosen the remaining voters.
+const VOTERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -32,7 +34,7 @@ pub(crate) struct NodeArguments {
     /// The node's ID.
     #[arg(value_name = "ID")]
     node: u32,
-    /// Print JSON: `node`, `done`.
+    /// Print JSON: `node`, `done`. A removal adds the remaining `voters`.
     #[arg(long)]
     json: bool,
 }
@@ -117,9 +119,54 @@ fn has_left(before: &Cluster, now: &Cluster, node: u32) -> bool {
 async fn remove(arguments: &NodeArguments) -> Result<Exit, Exit> {
     let access = arguments.api.connect().await?;
     let request = access.request(RemoveNodeRequest { node_id: arguments.node });
-    let mut client = AdminServiceClient::new(access.channel);
+    let mut client = AdminServiceClient::new(access.channel.clone());
     client.remove_node(request).await.map_err(|status| arguments.api.report_error(&status))?;
-    arguments.print_result("removed")
+
+    let voters = tokio::time::timeout(VOTERS_TIMEOUT, remaining_voters(&access, arguments.node));
+    let voters = voters.await.ok().flatten();
+    if arguments.json {
+        print::json(&json!({ "node": arguments.node, "done": "removed", "voters": voters }))?;
+        return Ok(Exit::Success);
+    }
+    arguments.print_result("removed")?;
+    print::line(&describe_voters(voters.as_deref()))?;
+    Ok(Exit::Success)
+}
+
+/// Waits until the voters are final after a removal, and returns their IDs. Returns `None` if the
+/// called node cannot report them, for example because it is the `removed` one.
+async fn remaining_voters(access: &ApiAccess, removed: u32) -> Option<Vec<u32>> {
+    let mut client = AdminServiceClient::new(access.channel.clone());
+    loop {
+        let response = client.get_cluster(access.request(GetClusterRequest {})).await.ok()?;
+        let cluster = response.into_inner().cluster?;
+        if cluster.asked_node_id == removed {
+            return None;
+        }
+
+        let members = cluster.members.iter().filter(|member| member.is_voter);
+        let mut voters: Vec<_> = members.map(|member| member.node_id).collect();
+        // While the number of voters is even, the leader still takes one vote away.
+        if !voters.contains(&removed) && !voters.len().is_multiple_of(2) {
+            voters.sort_unstable();
+            return Some(voters);
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Returns a sentence about the voters that remain after a removal.
+fn describe_voters(voters: Option<&[u32]>) -> String {
+    match voters {
+        None => "to see the remaining voters, run `posthorn cluster status` at another node".into(),
+        Some([voter]) => {
+            format!("1 voter remains: node {voter}. The cluster cannot work without it or its disk")
+        }
+        Some(voters) => {
+            let ids: Vec<_> = voters.iter().map(u32::to_string).collect();
+            format!("{} voters remain: nodes {}", voters.len(), ids.join(", "))
+        }
+    }
 }
 
 impl NodeArguments {

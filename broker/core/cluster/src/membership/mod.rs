@@ -23,6 +23,7 @@ pub mod candidates;
 pub mod election_timer;
 pub mod group;
 pub mod pacing;
+pub mod promotions;
 pub mod zones;
 
 use std::cmp::Reverse;
@@ -139,13 +140,7 @@ impl MembershipPlanner {
         let mut planned = self.clone();
         planned.leaving.insert(node);
         let mut future = group.clone();
-        // Upper bound for the steps that the group can need.
-        for _ in 0..4 * group.members.len() + 4 {
-            match planned.wanted_step(now, &future) {
-                Some(step) => future.apply(step),
-                None => break,
-            }
-        }
+        planned.apply_all_steps(now, &mut future);
         if future.has_node(node) {
             return Err(RemoveError::NoQuorum);
         }
@@ -174,6 +169,18 @@ impl MembershipPlanner {
             MembershipChange::HandOver { .. } if is_new => None,
             step => Some(step),
         }
+    }
+
+    /// Applies all remaining steps to a view of the group, and returns them.
+    fn apply_all_steps(&self, now: BootTime, group: &mut RaftGroup) -> Vec<MembershipChange> {
+        let mut steps = Vec::new();
+        // Upper bound for the steps that the group can need.
+        for _ in 0..4 * group.members.len() + 4 {
+            let Some(step) = self.wanted_step(now, group) else { break };
+            group.apply(step);
+            steps.push(step);
+        }
+        steps
     }
 
     /// Returns the next step towards the wanted voters that keeps a majority of live voters.
