@@ -37,6 +37,7 @@ use posthorn_runtime::telemetry::{HandshakeOutcome, Newcomer, Refused, TraceSpan
 use posthorn_session::profile::ConnectOptions;
 use posthorn_stages::{Stage, request_record};
 use posthorn_types::close::CloseCause;
+use posthorn_types::connect_outcome::ConnectOutcome;
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::{CellId, ConnectionId};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -568,7 +569,7 @@ where
                 self.in_flight = None;
                 let verdict = response.verdict;
                 self.connect_response = Some(response);
-                self.guard.machine.on_verdict(now, verdict);
+                self.on_verdict(now, verdict);
             }
             HandshakeEvent::ClientLeft => {
                 // This frees the client's permits, even if a request to the backend is still in
@@ -579,6 +580,25 @@ where
                 }
                 self.guard.machine.on_ended(now, CloseCause::Lost);
             }
+        }
+    }
+
+    /// Passes the outcome of `$connect` to the state machine.
+    ///
+    /// An accepted client cannot join its groups once its session is closed, for example because
+    /// its queue has overflowed. The outcome is then `Unknown`, and the request to close has the
+    /// real cause. That request can arise while the call is being polled, so no order of polling in
+    /// `next_event` would always report it first.
+    fn on_verdict(&mut self, now: Instant, verdict: ConnectOutcome) {
+        let ConnectOutcome::Unknown { status } = verdict else {
+            self.guard.machine.on_verdict(now, verdict);
+            return;
+        };
+        // Shut the session first, so that its queue cannot overflow after this check.
+        self.guard.shut();
+        match self.guard.handle.with(|session, _| session.take_close_request()) {
+            Some(CloseCause::Fenced) | None => self.guard.machine.on_verdict(now, verdict),
+            Some(cause) => self.guard.machine.on_closed_while_connecting(now, status, cause),
         }
     }
 

@@ -237,6 +237,16 @@ impl Connection {
         }
     }
 
+    /// Reports the outcome `Unknown` of the `$connect` call, together with a request to close that
+    /// has arrived before it. The client is rejected with `status`, and `$disconnect` gets `cause`.
+    pub fn on_closed_while_connecting(&mut self, now: Instant, status: u16, cause: CloseCause) {
+        if matches!(self.state, ConnectionPhase::Connecting) {
+            self.actions.push(Action::Reject { status });
+            self.on_ended(now, cause);
+        }
+        self.on_verdict(now, ConnectOutcome::Unknown { status });
+    }
+
     /// Reports that this run has been fenced. Other nodes call `$disconnect` for its connections.
     pub fn on_fenced(&mut self, now: Instant) {
         match self.state {

@@ -2,14 +2,20 @@
 
 use std::time::Duration;
 
+use axum::Router;
+use axum::routing::post;
 use nix::sys::signal::Signal;
-use posthorn_chaos::backend::id_in;
+use posthorn_chaos::backend::{backend_api, id_in};
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::management::ManagementClient;
 use posthorn_chaos::raw::{self, next_frame};
+use posthorn_chaos::server::ServerTask;
+use posthorn_chaos::within;
 use posthorn_proto::v1::FailureReason;
+use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::mpsc;
 
 use super::{Backend, say};
 
@@ -105,4 +111,51 @@ async fn a_client_that_leaves_its_messages_behind_is_counted_but_not_listed() {
     cluster.await_metric(0, "posthorn_connections", 0.0).await;
     let failures = cluster.failures(0).await;
     assert!(failures.iter().all(|(reason, _)| *reason != FailureReason::Discarded), "{failures:?}");
+}
+
+/// The overflow also makes the client's join fail. In some handshakes, the node notices that first.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_that_overflows_during_the_handshake_is_the_cause_of_the_disconnect() {
+    let (sender, mut events) = mpsc::unbounded_channel();
+    let accept = post(async move |body: String| {
+        // The test may have ended.
+        let _ = sender.send(serde_json::from_str::<Value>(&body).unwrap());
+        [("posthorn-user-id", "ann"), ("posthorn-groups", "room")]
+    });
+    let backend = ServerTask::router(Router::new().route("/", accept)).await;
+    let stage = "dev: { history: [{ groups: room }] }";
+    let apis = backend_api(&backend.url()).replace("dev: {}", stage);
+    let edge = "edge: { listen: '{ip}:0', outbox_messages_max: 1, slow_clients: close }\n";
+    let cluster = Cluster::of(1).apis(apis).settings(edge).start().await;
+
+    let flood = async || {
+        let api = ManagementClient::new(cluster.node(0).at("api"));
+        loop {
+            api.post("/dev/@users/ann", b"news").await;
+        }
+    };
+    let handshakes = async {
+        let mut rejected = 0;
+        for attempt in 0.. {
+            if attempt >= 100 && rejected > 0 {
+                break;
+            }
+            assert!(attempt < 2000, "no queue has overflowed during a handshake");
+            let mut socket = TcpStream::connect(cluster.node(0).at("edge")).await.unwrap();
+            let (status, _) = raw::ask(&mut socket, raw::HANDSHAKE.as_bytes()).await;
+            drop(socket);
+            let connect = within("$connect", events.recv()).await.unwrap();
+            let disconnect = within("$disconnect", events.recv()).await.unwrap();
+            assert_eq!(id_in(&disconnect), id_in(&connect));
+            if status != 101 {
+                let reason = &disconnect["requestContext"]["disconnectReason"];
+                assert_eq!((status, reason.as_str()), (503, Some("Client reads too slowly")));
+                rejected += 1;
+            }
+        }
+    };
+    tokio::select! {
+        () = handshakes => (),
+        _ = futures_util::future::join_all((0..3).map(|_| flood())) => unreachable!(),
+    }
 }
