@@ -204,8 +204,9 @@ fn authenticated_services(
         .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
     let cells = CellServiceServer::new(CellLinks::new(engine.clone(), settings))
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let deployments = DeploymentServiceServer::new(DeploymentApi(operator.clone()))
-        .max_decoding_message_size(DEPLOY_REQUEST_BYTES_MAX);
+    let deployments =
+        DeploymentServiceServer::new(DeploymentApi::new(operator.clone(), engine.clone()))
+            .max_decoding_message_size(DEPLOY_REQUEST_BYTES_MAX);
     let administration = AdminServiceServer::new(AdminApi::new(operator, engine, settings))
         .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
 

@@ -21,6 +21,7 @@ mod membership;
 mod proposals;
 mod raft;
 mod rejections;
+mod salvage;
 mod service;
 mod status;
 mod wire;
@@ -65,9 +66,10 @@ use proposals::LeaderClient;
 pub use raft::barrier::NoQuorum;
 use raft::barrier::{Barrier, BarrierKind};
 use raft::compaction::Compaction;
-use raft::data_dir::DataDir;
+use raft::data_dir::{DataDir, check_generation};
 pub use raft::data_dir::{DataDirError, free_bytes};
 use raft::elections::Elections;
+use raft::log_guard::LogGuard;
 #[doc(hidden)]
 pub use raft::measure;
 use raft::network::{FabricNetwork, MemberAddresses};
@@ -76,8 +78,10 @@ pub use raft::state_machine::Replica;
 use raft::state_machine::StateMachine;
 use raft::store::LogStore;
 pub use raft::store::StoreError;
+use raft::store::replay::LogReplay;
 use raft::types::Raft;
 pub use rejections::NOT_A_MEMBER;
+pub use salvage::{SalvageError, SalvagedDirectory, salvage_folder};
 use service::ConsensusService;
 pub use status::{MemberStatus, NotReady, RaftStatus};
 pub use wire::Wire;
@@ -101,6 +105,8 @@ pub struct Consensus {
     disk: DiskId,
     raft: Raft,
     replica: Replica,
+    /// Applies the entries that the replica lacks, for [`Consensus::salvage`].
+    log_replay: LogReplay,
     /// Writes this run's changes to the directory, in batches.
     registrar: Registrar,
     barrier: Barrier,
@@ -137,7 +143,7 @@ pub struct StartedConsensus {
 /// Why this node cannot continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConsensusFailure {
-    /// The data directory failed, or it belongs to another cluster.
+    /// The data directory failed, belongs to another cluster, or disagrees with the leader's log.
     Store(Arc<str>),
     /// This release does not support the protocol version that the cluster uses.
     Incompatible(Arc<str>),
@@ -176,6 +182,7 @@ struct BackgroundTasks {
     /// Manages the protocol version that the cluster uses.
     versions: VersionKeeper,
     compaction: Compaction,
+    log_guard: LogGuard,
     store: LogStore,
     metrics: Arc<Metrics>,
 }
@@ -211,6 +218,7 @@ impl Consensus {
         let (lifecycle_events, lifecycle_receiver) = RunHolder::channel();
         let (failed, failure) = watch::channel(None);
         let peer_versions = PeerVersions::default();
+        let log_guard = LogGuard::new(&store, &replica, node_settings, settings);
 
         let service = ConsensusService {
             raft_id,
@@ -218,6 +226,7 @@ impl Consensus {
             raft: raft.clone(),
             elections: proposals.elections.clone(),
             store: store.clone(),
+            log_guard: log_guard.clone(),
             leadership: leadership.clone(),
             members: members.clone(),
             may_form: is_first_initial_voter(node, &settings.initial_voters),
@@ -229,6 +238,7 @@ impl Consensus {
             disk: DiskId(raft_id),
             raft,
             replica,
+            log_replay: LogReplay::new(&store),
             registrar: Registrar::default(),
             barrier: Barrier::new(BarrierKind::Everything, settings.lease_ms.0),
             runs_barrier: Barrier::new(BarrierKind::Runs, settings.lease_ms.0),
@@ -261,6 +271,7 @@ impl Consensus {
             failure_sender: failed,
             versions,
             compaction,
+            log_guard,
             store,
             metrics,
         };
@@ -464,6 +475,7 @@ impl StartedConsensus {
         let BackgroundTasks {
             versions,
             compaction,
+            log_guard,
             lifecycle_events,
             failure_sender: failed,
             store,
@@ -478,7 +490,7 @@ impl StartedConsensus {
         // Leadership, membership and elections.
         spawn(Box::pin(leadership.watch_runs(metrics.clone())));
         spawn(Box::pin(members.govern()));
-        spawn(Box::pin(seeds.call_sole_initial_voter()));
+        spawn(Box::pin(seeds.call_absent_initial_voters()));
         let elections = consensus.proposals.elections.clone();
         // The error is dropped here, because `raft_failure` reports it.
         spawn(Box::pin(async { drop(elections.campaign().await) }));
@@ -503,6 +515,7 @@ impl StartedConsensus {
         // Metrics and snapshots.
         spawn(Box::pin(observe(consensus.clone(), metrics)));
         spawn(Box::pin(compaction.run()));
+        spawn(Box::pin(log_guard.clone().save_commits()));
 
         // The last task runs everything that can fail for good, and reports the first failure.
         let lifecycle_sender = consensus.lifecycle_events.clone();
@@ -522,6 +535,7 @@ impl StartedConsensus {
             let failure = tokio::select! {
                 failure = membership => failure,
                 failure = store.failure() => store_failed(&failure),
+                failure = log_guard.failure() => store_failed(&failure),
                 failure = raft_failure(&raft) => store_failed(&failure),
                 failure = versions.keep() => failure,
             };
@@ -559,7 +573,10 @@ async fn open(
     let node = node_settings.id;
     let cluster = settings.name.clone();
     let free_bytes_min = node_settings.disk_free_bytes_min;
+    let root = node_settings.data_dir.clone();
+    let generation = settings.generation;
     let opening = move || {
+        check_generation(&root, generation, version_max)?;
         let data_dir = DataDir::check(&path, node, &cluster, free_bytes_min)?;
         let store = open_log(&path, version_max)?;
         data_dir.write_owner_file()?;
@@ -612,7 +629,7 @@ async fn start_raft(
     let raft_id = store.identity().raft_id;
     let config = raft_config(settings).map_err(|error| failed(&error))?;
     let addresses = MemberAddresses::default();
-    let network = FabricNetwork::new(fabric.clone(), addresses.clone());
+    let network = FabricNetwork::new(fabric.clone(), addresses.clone(), machine.replica());
     let raft = Raft::new(raft_id, Arc::new(config), network, store, machine).await;
     let raft = raft.map_err(|error| match error {
         RaftError::Fatal(Fatal::StorageError(error)) => {

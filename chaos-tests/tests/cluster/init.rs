@@ -134,8 +134,8 @@ async fn with_a_grant_the_operator_can_roll_back_and_export() {
 }
 
 #[tokio::test]
-async fn the_operator_of_a_helm_release_may_deploy_only_granted_apis() {
-    for (grant, deploy) in [("", ""), (" --grant shop-*", r#", "shop-*/*/deploy""#)] {
+async fn the_operator_of_a_helm_release_may_deploy_only_with_a_grant() {
+    for (grant, deploy) in [("", ""), (" --grant shop-*", r#", "*/*/deploy""#)] {
         let folder = tempfile::tempdir().unwrap();
         let line = format!("init --helm --image posthorn:1{grant}");
         let files = posthorn(folder.path(), &line.split(' ').collect::<Vec<_>>()).await.unwrap();

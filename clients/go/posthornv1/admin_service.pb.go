@@ -1051,7 +1051,12 @@ type NodeStatus struct {
 	// The range of protocol versions for traffic between nodes, both ends included.
 	ProtocolVersionMin uint32 `protobuf:"varint,20,opt,name=protocol_version_min,json=protocolVersionMin,proto3" json:"protocol_version_min,omitempty"`
 	ProtocolVersionMax uint32 `protobuf:"varint,21,opt,name=protocol_version_max,json=protocolVersionMax,proto3" json:"protocol_version_max,omitempty"`
-	UptimeMs           uint64 `protobuf:"varint,22,opt,name=uptime_ms,json=uptimeMs,proto3" json:"uptime_ms,omitempty"`
+	// The protocol version that the cluster uses, according to the node's replica. Absent while the node has not joined,
+	// and before release 0.9.0.
+	ProtocolVersion *uint32 `protobuf:"varint,45,opt,name=protocol_version,json=protocolVersion,proto3,oneof" json:"protocol_version,omitempty"`
+	// The node's `cluster.protocol_version_max`. Absent without that setting.
+	ProtocolVersionHeld *uint32 `protobuf:"varint,46,opt,name=protocol_version_held,json=protocolVersionHeld,proto3,oneof" json:"protocol_version_held,omitempty"`
+	UptimeMs            uint64  `protobuf:"varint,22,opt,name=uptime_ms,json=uptimeMs,proto3" json:"uptime_ms,omitempty"`
 	// Absent if no shutdown was requested.
 	Drain *Drain `protobuf:"bytes,23,opt,name=drain,proto3,oneof" json:"drain,omitempty"`
 	// Messages from and to clients since the node has started.
@@ -1261,6 +1266,20 @@ func (x *NodeStatus) GetProtocolVersionMin() uint32 {
 func (x *NodeStatus) GetProtocolVersionMax() uint32 {
 	if x != nil {
 		return x.ProtocolVersionMax
+	}
+	return 0
+}
+
+func (x *NodeStatus) GetProtocolVersion() uint32 {
+	if x != nil && x.ProtocolVersion != nil {
+		return *x.ProtocolVersion
+	}
+	return 0
+}
+
+func (x *NodeStatus) GetProtocolVersionHeld() uint32 {
+	if x != nil && x.ProtocolVersionHeld != nil {
+		return *x.ProtocolVersionHeld
 	}
 	return 0
 }
@@ -4146,7 +4165,7 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\vincarnation\x18\x02 \x01(\rR\vincarnation\x12,\n" +
 	"\x05state\x18\x03 \x01(\x0e2\x16.posthorn.v1.NodeStateR\x05state\x12 \n" +
 	"\vconnections\x18\x04 \x01(\x04R\vconnections\x12\x18\n" +
-	"\aaddress\x18\x05 \x01(\tR\aaddress\"\x9c\x0f\n" +
+	"\aaddress\x18\x05 \x01(\tR\aaddress\"\xb4\x10\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\rR\x06nodeId\x12\x18\n" +
@@ -4171,9 +4190,11 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x15disconnects_under_way\x18\x12 \x01(\x04R\x13disconnectsUnderWay\x12\x1a\n" +
 	"\bsoftware\x18\x13 \x01(\tR\bsoftware\x120\n" +
 	"\x14protocol_version_min\x18\x14 \x01(\rR\x12protocolVersionMin\x120\n" +
-	"\x14protocol_version_max\x18\x15 \x01(\rR\x12protocolVersionMax\x12\x1b\n" +
+	"\x14protocol_version_max\x18\x15 \x01(\rR\x12protocolVersionMax\x12.\n" +
+	"\x10protocol_version\x18- \x01(\rH\aR\x0fprotocolVersion\x88\x01\x01\x127\n" +
+	"\x15protocol_version_held\x18. \x01(\rH\bR\x13protocolVersionHeld\x88\x01\x01\x12\x1b\n" +
 	"\tuptime_ms\x18\x16 \x01(\x04R\buptimeMs\x12-\n" +
-	"\x05drain\x18\x17 \x01(\v2\x12.posthorn.v1.DrainH\aR\x05drain\x88\x01\x01\x12+\n" +
+	"\x05drain\x18\x17 \x01(\v2\x12.posthorn.v1.DrainH\tR\x05drain\x88\x01\x01\x12+\n" +
 	"\x11messages_received\x18\x18 \x01(\x04R\x10messagesReceived\x12#\n" +
 	"\rmessages_sent\x18\x19 \x01(\x04R\fmessagesSent\x12#\n" +
 	"\ris_overloaded\x18\x1a \x01(\bR\fisOverloaded\x12C\n" +
@@ -4184,7 +4205,8 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\vapi_digests\x18\x1f \x03(\v2'.posthorn.v1.NodeStatus.ApiDigestsEntryR\n" +
 	"apiDigests\x12B\n" +
 	"\fcertificates\x18  \x03(\v2\x1e.posthorn.v1.CertificateStatusR\fcertificates\x12\x1c\n" +
-	"\acell_id\x18! \x01(\rH\bR\x06cellId\x88\x01\x01\x124\n" +
+	"\acell_id\x18! \x01(\rH\n" +
+	"R\x06cellId\x88\x01\x01\x124\n" +
 	"\n" +
 	"cell_links\x18\" \x03(\v2\x15.posthorn.v1.CellLinkR\tcellLinks\x12Q\n" +
 	"\x0edefining_files\x18# \x03(\v2*.posthorn.v1.NodeStatus.DefiningFilesEntryR\rdefiningFiles\x12(\n" +
@@ -4203,7 +4225,9 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x04_lagB\x11\n" +
 	"\x0f_last_log_indexB\x0f\n" +
 	"\r_purged_indexB\x11\n" +
-	"\x0f_snapshot_indexB\b\n" +
+	"\x0f_snapshot_indexB\x13\n" +
+	"\x11_protocol_versionB\x18\n" +
+	"\x16_protocol_version_heldB\b\n" +
 	"\x06_drainB\n" +
 	"\n" +
 	"\b_cell_id\"h\n" +

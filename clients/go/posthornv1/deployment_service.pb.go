@@ -49,7 +49,11 @@ type DeployRequest struct {
 	Force bool `protobuf:"varint,9,opt,name=force,proto3" json:"force,omitempty"`
 	// Deploys even if a configuration file defines the same API. Nodes serve the deployment once they no longer have the
 	// file.
-	BehindFile    bool `protobuf:"varint,10,opt,name=behind_file,json=behindFile,proto3" json:"behind_file,omitempty"`
+	BehindFile bool `protobuf:"varint,10,opt,name=behind_file,json=behindFile,proto3" json:"behind_file,omitempty"`
+	// Restores one stage from a backup. Needs the permission `admin`, too. The call ignores `expected_revision`, and instead
+	// fails with `REVISION_CHANGED` if the stage serves another deployment. After an error, the stage may respond with 503
+	// until a repeated call has finished the work.
+	Restore       *RestoredStage `protobuf:"bytes,11,opt,name=restore,proto3" json:"restore,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -165,6 +169,13 @@ func (x *DeployRequest) GetBehindFile() bool {
 	return false
 }
 
+func (x *DeployRequest) GetRestore() *RestoredStage {
+	if x != nil {
+		return x.Restore
+	}
+	return nil
+}
+
 type isDeployRequest_Source interface {
 	isDeployRequest_Source()
 }
@@ -184,6 +195,230 @@ func (*DeployRequest_Document) isDeployRequest_Source() {}
 
 func (*DeployRequest_Deployment) isDeployRequest_Source() {}
 
+// The past of a stage, from a backup.
+type RestoredStage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// All deployments of the API, at most 25. Only the stage's current one is checked.
+	Deployments []*RestoredDeployment `protobuf:"bytes,1,rep,name=deployments,proto3" json:"deployments,omitempty"`
+	// The deployments that the stage has served, the current one first.
+	History []*StageChange `protobuf:"bytes,2,rep,name=history,proto3" json:"history,omitempty"`
+	// Whether the stage had its name before any API from a file. If this field is present, and `behind_file` is not set, the
+	// API takes its ID back from a file of `api_files`.
+	IsFirst       *bool `protobuf:"varint,3,opt,name=is_first,json=isFirst,proto3,oneof" json:"is_first,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoredStage) Reset() {
+	*x = RestoredStage{}
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoredStage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoredStage) ProtoMessage() {}
+
+func (x *RestoredStage) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoredStage.ProtoReflect.Descriptor instead.
+func (*RestoredStage) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *RestoredStage) GetDeployments() []*RestoredDeployment {
+	if x != nil {
+		return x.Deployments
+	}
+	return nil
+}
+
+func (x *RestoredStage) GetHistory() []*StageChange {
+	if x != nil {
+		return x.History
+	}
+	return nil
+}
+
+func (x *RestoredStage) GetIsFirst() bool {
+	if x != nil && x.IsFirst != nil {
+		return *x.IsFirst
+	}
+	return false
+}
+
+// A deployment from a backup. The fields are those of `Deployment`.
+type RestoredDeployment struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Number uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	Author string                 `protobuf:"bytes,2,opt,name=author,proto3" json:"author,omitempty"`
+	AtMs   int64                  `protobuf:"varint,3,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"`
+	Note   string                 `protobuf:"bytes,4,opt,name=note,proto3" json:"note,omitempty"`
+	// An API file in JSON.
+	Document      string `protobuf:"bytes,5,opt,name=document,proto3" json:"document,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoredDeployment) Reset() {
+	*x = RestoredDeployment{}
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoredDeployment) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoredDeployment) ProtoMessage() {}
+
+func (x *RestoredDeployment) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoredDeployment.ProtoReflect.Descriptor instead.
+func (*RestoredDeployment) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *RestoredDeployment) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *RestoredDeployment) GetAuthor() string {
+	if x != nil {
+		return x.Author
+	}
+	return ""
+}
+
+func (x *RestoredDeployment) GetAtMs() int64 {
+	if x != nil {
+		return x.AtMs
+	}
+	return 0
+}
+
+func (x *RestoredDeployment) GetNote() string {
+	if x != nil {
+		return x.Note
+	}
+	return ""
+}
+
+func (x *RestoredDeployment) GetDocument() string {
+	if x != nil {
+		return x.Document
+	}
+	return ""
+}
+
+type RestoreBansRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Together at most 1 MiB.
+	Bans          []*Ban `protobuf:"bytes,1,rep,name=bans,proto3" json:"bans,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreBansRequest) Reset() {
+	*x = RestoreBansRequest{}
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreBansRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreBansRequest) ProtoMessage() {}
+
+func (x *RestoreBansRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreBansRequest.ProtoReflect.Descriptor instead.
+func (*RestoreBansRequest) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *RestoreBansRequest) GetBans() []*Ban {
+	if x != nil {
+		return x.Bans
+	}
+	return nil
+}
+
+type RestoreBansResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreBansResponse) Reset() {
+	*x = RestoreBansResponse{}
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreBansResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreBansResponse) ProtoMessage() {}
+
+func (x *RestoreBansResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreBansResponse.ProtoReflect.Descriptor instead.
+func (*RestoreBansResponse) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{4}
+}
+
 type DeployResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 0 in the dry run of a new document.
@@ -198,14 +433,16 @@ type DeployResponse struct {
 	// Warnings about a setting have the form `KEY: TEXT`.
 	Warnings []string `protobuf:"bytes,5,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// Human-readable reasons why the change needs `force`.
-	NeedsForce    []string `protobuf:"bytes,6,rep,name=needs_force,json=needsForce,proto3" json:"needs_force,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	NeedsForce []string `protobuf:"bytes,6,rep,name=needs_force,json=needsForce,proto3" json:"needs_force,omitempty"`
+	// The number that each of `restore.deployments` now has, or 0 if it is left out. Empty in a dry run.
+	RestoredDeployments []uint64 `protobuf:"varint,7,rep,packed,name=restored_deployments,json=restoredDeployments,proto3" json:"restored_deployments,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *DeployResponse) Reset() {
 	*x = DeployResponse{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[1]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -217,7 +454,7 @@ func (x *DeployResponse) String() string {
 func (*DeployResponse) ProtoMessage() {}
 
 func (x *DeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[1]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -230,7 +467,7 @@ func (x *DeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployResponse.ProtoReflect.Descriptor instead.
 func (*DeployResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{1}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DeployResponse) GetDeployment() uint64 {
@@ -275,6 +512,13 @@ func (x *DeployResponse) GetNeedsForce() []string {
 	return nil
 }
 
+func (x *DeployResponse) GetRestoredDeployments() []uint64 {
+	if x != nil {
+		return x.RestoredDeployments
+	}
+	return nil
+}
+
 // A setting that changes for a stage.
 type Difference struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -291,7 +535,7 @@ type Difference struct {
 
 func (x *Difference) Reset() {
 	*x = Difference{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[2]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -303,7 +547,7 @@ func (x *Difference) String() string {
 func (*Difference) ProtoMessage() {}
 
 func (x *Difference) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[2]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -316,7 +560,7 @@ func (x *Difference) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Difference.ProtoReflect.Descriptor instead.
 func (*Difference) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{2}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Difference) GetStage() string {
@@ -358,7 +602,7 @@ type GetDeploymentRequest struct {
 
 func (x *GetDeploymentRequest) Reset() {
 	*x = GetDeploymentRequest{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[3]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -370,7 +614,7 @@ func (x *GetDeploymentRequest) String() string {
 func (*GetDeploymentRequest) ProtoMessage() {}
 
 func (x *GetDeploymentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[3]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -383,7 +627,7 @@ func (x *GetDeploymentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDeploymentRequest.ProtoReflect.Descriptor instead.
 func (*GetDeploymentRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{3}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GetDeploymentRequest) GetApiId() string {
@@ -415,7 +659,7 @@ type GetDeploymentResponse struct {
 
 func (x *GetDeploymentResponse) Reset() {
 	*x = GetDeploymentResponse{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[4]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -427,7 +671,7 @@ func (x *GetDeploymentResponse) String() string {
 func (*GetDeploymentResponse) ProtoMessage() {}
 
 func (x *GetDeploymentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[4]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -440,7 +684,7 @@ func (x *GetDeploymentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDeploymentResponse.ProtoReflect.Descriptor instead.
 func (*GetDeploymentResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{4}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetDeploymentResponse) GetDocument() string {
@@ -474,7 +718,7 @@ type ListDeploymentsRequest struct {
 
 func (x *ListDeploymentsRequest) Reset() {
 	*x = ListDeploymentsRequest{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[5]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -486,7 +730,7 @@ func (x *ListDeploymentsRequest) String() string {
 func (*ListDeploymentsRequest) ProtoMessage() {}
 
 func (x *ListDeploymentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[5]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -499,7 +743,7 @@ func (x *ListDeploymentsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeploymentsRequest.ProtoReflect.Descriptor instead.
 func (*ListDeploymentsRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{5}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListDeploymentsRequest) GetApiId() string {
@@ -515,14 +759,20 @@ type ListDeploymentsResponse struct {
 	// The revision of every API that does not exist. As `expected_revision`, it makes sure that a call creates the API.
 	AbsentRevision string `protobuf:"bytes,2,opt,name=absent_revision,json=absentRevision,proto3" json:"absent_revision,omitempty"`
 	// The grants under which the caller may deploy.
-	Grants        []*DeploymentGrant `protobuf:"bytes,3,rep,name=grants,proto3" json:"grants,omitempty"`
+	Grants []*DeploymentGrant `protobuf:"bytes,3,rep,name=grants,proto3" json:"grants,omitempty"`
+	// The node's `cluster.name`. This and the next two fields are absent before release 0.9.0.
+	ClusterName string `protobuf:"bytes,4,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
+	// The node's `cluster.generation`.
+	Generation *uint32 `protobuf:"varint,5,opt,name=generation,proto3,oneof" json:"generation,omitempty"`
+	// Whether the caller has the permission `admin`, which `RestoreBans` and `DeployRequest.restore` need.
+	MayRestore    *bool `protobuf:"varint,6,opt,name=may_restore,json=mayRestore,proto3,oneof" json:"may_restore,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListDeploymentsResponse) Reset() {
 	*x = ListDeploymentsResponse{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[6]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -534,7 +784,7 @@ func (x *ListDeploymentsResponse) String() string {
 func (*ListDeploymentsResponse) ProtoMessage() {}
 
 func (x *ListDeploymentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[6]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -547,7 +797,7 @@ func (x *ListDeploymentsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeploymentsResponse.ProtoReflect.Descriptor instead.
 func (*ListDeploymentsResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{6}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListDeploymentsResponse) GetApis() []*DeployedApi {
@@ -571,6 +821,27 @@ func (x *ListDeploymentsResponse) GetGrants() []*DeploymentGrant {
 	return nil
 }
 
+func (x *ListDeploymentsResponse) GetClusterName() string {
+	if x != nil {
+		return x.ClusterName
+	}
+	return ""
+}
+
+func (x *ListDeploymentsResponse) GetGeneration() uint32 {
+	if x != nil && x.Generation != nil {
+		return *x.Generation
+	}
+	return 0
+}
+
+func (x *ListDeploymentsResponse) GetMayRestore() bool {
+	if x != nil && x.MayRestore != nil {
+		return *x.MayRestore
+	}
+	return false
+}
+
 type DeployedApi struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	ApiId string                 `protobuf:"bytes,1,opt,name=api_id,json=apiId,proto3" json:"api_id,omitempty"`
@@ -589,7 +860,7 @@ type DeployedApi struct {
 
 func (x *DeployedApi) Reset() {
 	*x = DeployedApi{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[7]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -601,7 +872,7 @@ func (x *DeployedApi) String() string {
 func (*DeployedApi) ProtoMessage() {}
 
 func (x *DeployedApi) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[7]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -614,7 +885,7 @@ func (x *DeployedApi) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployedApi.ProtoReflect.Descriptor instead.
 func (*DeployedApi) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{7}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DeployedApi) GetApiId() string {
@@ -665,19 +936,21 @@ type DeployedStage struct {
 	Deployment uint64                 `protobuf:"varint,2,opt,name=deployment,proto3" json:"deployment,omitempty"`
 	// The target of a rollback. 0 if there is none.
 	PreviousDeployment uint64 `protobuf:"varint,3,opt,name=previous_deployment,json=previousDeployment,proto3" json:"previous_deployment,omitempty"`
-	// Whether the stage is being removed.
+	// Whether the stage is being removed. Also set with `is_restoring`, so that no program takes the stage for a served one.
 	IsClosing bool `protobuf:"varint,4,opt,name=is_closing,json=isClosing,proto3" json:"is_closing,omitempty"`
 	// The deployments that the stage has served and that are still stored, the current one first.
 	History []*StageChange `protobuf:"bytes,5,rep,name=history,proto3" json:"history,omitempty"`
 	// The digest of the stage's deployment.
-	Digest        string `protobuf:"bytes,6,opt,name=digest,proto3" json:"digest,omitempty"`
+	Digest string `protobuf:"bytes,6,opt,name=digest,proto3" json:"digest,omitempty"`
+	// Whether a restore of the stage has not finished. The stage responds with 503, and `deployment` may be an earlier one.
+	IsRestoring   bool `protobuf:"varint,7,opt,name=is_restoring,json=isRestoring,proto3" json:"is_restoring,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeployedStage) Reset() {
 	*x = DeployedStage{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[8]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -689,7 +962,7 @@ func (x *DeployedStage) String() string {
 func (*DeployedStage) ProtoMessage() {}
 
 func (x *DeployedStage) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[8]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -702,7 +975,7 @@ func (x *DeployedStage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployedStage.ProtoReflect.Descriptor instead.
 func (*DeployedStage) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{8}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeployedStage) GetName() string {
@@ -747,6 +1020,13 @@ func (x *DeployedStage) GetDigest() string {
 	return ""
 }
 
+func (x *DeployedStage) GetIsRestoring() bool {
+	if x != nil {
+		return x.IsRestoring
+	}
+	return false
+}
+
 type StageChange struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Deployment uint64                 `protobuf:"varint,1,opt,name=deployment,proto3" json:"deployment,omitempty"`
@@ -761,7 +1041,7 @@ type StageChange struct {
 
 func (x *StageChange) Reset() {
 	*x = StageChange{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[9]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -773,7 +1053,7 @@ func (x *StageChange) String() string {
 func (*StageChange) ProtoMessage() {}
 
 func (x *StageChange) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[9]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -786,7 +1066,7 @@ func (x *StageChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageChange.ProtoReflect.Descriptor instead.
 func (*StageChange) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{9}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StageChange) GetDeployment() uint64 {
@@ -833,7 +1113,7 @@ type Deployment struct {
 
 func (x *Deployment) Reset() {
 	*x = Deployment{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[10]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -845,7 +1125,7 @@ func (x *Deployment) String() string {
 func (*Deployment) ProtoMessage() {}
 
 func (x *Deployment) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[10]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -858,7 +1138,7 @@ func (x *Deployment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deployment.ProtoReflect.Descriptor instead.
 func (*Deployment) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{10}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Deployment) GetNumber() uint64 {
@@ -911,7 +1191,7 @@ type DeploymentGrant struct {
 
 func (x *DeploymentGrant) Reset() {
 	*x = DeploymentGrant{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[11]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -923,7 +1203,7 @@ func (x *DeploymentGrant) String() string {
 func (*DeploymentGrant) ProtoMessage() {}
 
 func (x *DeploymentGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[11]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -936,7 +1216,7 @@ func (x *DeploymentGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentGrant.ProtoReflect.Descriptor instead.
 func (*DeploymentGrant) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{11}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeploymentGrant) GetApis() string {
@@ -986,7 +1266,7 @@ type RemoveStageRequest struct {
 
 func (x *RemoveStageRequest) Reset() {
 	*x = RemoveStageRequest{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[12]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -998,7 +1278,7 @@ func (x *RemoveStageRequest) String() string {
 func (*RemoveStageRequest) ProtoMessage() {}
 
 func (x *RemoveStageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[12]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1011,7 +1291,7 @@ func (x *RemoveStageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveStageRequest.ProtoReflect.Descriptor instead.
 func (*RemoveStageRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{12}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RemoveStageRequest) GetApiId() string {
@@ -1047,7 +1327,7 @@ type RemoveStageResponse struct {
 
 func (x *RemoveStageResponse) Reset() {
 	*x = RemoveStageResponse{}
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[13]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1059,7 +1339,7 @@ func (x *RemoveStageResponse) String() string {
 func (*RemoveStageResponse) ProtoMessage() {}
 
 func (x *RemoveStageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[13]
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1072,7 +1352,7 @@ func (x *RemoveStageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveStageResponse.ProtoReflect.Descriptor instead.
 func (*RemoveStageResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{13}
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RemoveStageResponse) GetClosed() uint64 {
@@ -1089,11 +1369,101 @@ func (x *RemoveStageResponse) GetIsApiRemoved() bool {
 	return false
 }
 
+type ExportDeploymentsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node responds from its own data, without a quorum. It may lack changes that other nodes have.
+	Stale         bool `protobuf:"varint,1,opt,name=stale,proto3" json:"stale,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportDeploymentsRequest) Reset() {
+	*x = ExportDeploymentsRequest{}
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportDeploymentsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportDeploymentsRequest) ProtoMessage() {}
+
+func (x *ExportDeploymentsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportDeploymentsRequest.ProtoReflect.Descriptor instead.
+func (*ExportDeploymentsRequest) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ExportDeploymentsRequest) GetStale() bool {
+	if x != nil {
+		return x.Stale
+	}
+	return false
+}
+
+type ExportDeploymentsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The next bytes of the export, which is one JSON object. It is complete only if the call succeeds.
+	Chunk         []byte `protobuf:"bytes,1,opt,name=chunk,proto3" json:"chunk,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportDeploymentsResponse) Reset() {
+	*x = ExportDeploymentsResponse{}
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportDeploymentsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportDeploymentsResponse) ProtoMessage() {}
+
+func (x *ExportDeploymentsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_deployment_service_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportDeploymentsResponse.ProtoReflect.Descriptor instead.
+func (*ExportDeploymentsResponse) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_deployment_service_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ExportDeploymentsResponse) GetChunk() []byte {
+	if x != nil {
+		return x.Chunk
+	}
+	return nil
+}
+
 var File_posthorn_v1_deployment_service_proto protoreflect.FileDescriptor
 
 const file_posthorn_v1_deployment_service_proto_rawDesc = "" +
 	"\n" +
-	"$posthorn/v1/deployment_service.proto\x12\vposthorn.v1\"\xb8\x02\n" +
+	"$posthorn/v1/deployment_service.proto\x12\vposthorn.v1\x1a\x1dposthorn/v1/ban_service.proto\"\xee\x02\n" +
 	"\rDeployRequest\x12\x15\n" +
 	"\x06api_id\x18\x01 \x01(\tR\x05apiId\x12\x1c\n" +
 	"\bdocument\x18\x02 \x01(\tH\x00R\bdocument\x12 \n" +
@@ -1109,8 +1479,23 @@ const file_posthorn_v1_deployment_service_proto_rawDesc = "" +
 	"\x05force\x18\t \x01(\bR\x05force\x12\x1f\n" +
 	"\vbehind_file\x18\n" +
 	" \x01(\bR\n" +
-	"behindFileB\b\n" +
-	"\x06source\"\xda\x01\n" +
+	"behindFile\x124\n" +
+	"\arestore\x18\v \x01(\v2\x1a.posthorn.v1.RestoredStageR\arestoreB\b\n" +
+	"\x06source\"\xb3\x01\n" +
+	"\rRestoredStage\x12A\n" +
+	"\vdeployments\x18\x01 \x03(\v2\x1f.posthorn.v1.RestoredDeploymentR\vdeployments\x122\n" +
+	"\ahistory\x18\x02 \x03(\v2\x18.posthorn.v1.StageChangeR\ahistory\x12\x1e\n" +
+	"\bis_first\x18\x03 \x01(\bH\x00R\aisFirst\x88\x01\x01B\v\n" +
+	"\t_is_first\"\x89\x01\n" +
+	"\x12RestoredDeployment\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x16\n" +
+	"\x06author\x18\x02 \x01(\tR\x06author\x12\x13\n" +
+	"\x05at_ms\x18\x03 \x01(\x03R\x04atMs\x12\x12\n" +
+	"\x04note\x18\x04 \x01(\tR\x04note\x12\x1a\n" +
+	"\bdocument\x18\x05 \x01(\tR\bdocument\":\n" +
+	"\x12RestoreBansRequest\x12$\n" +
+	"\x04bans\x18\x01 \x03(\v2\x10.posthorn.v1.BanR\x04bans\"\x15\n" +
+	"\x13RestoreBansResponse\"\x8d\x02\n" +
 	"\x0eDeployResponse\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\x04R\n" +
@@ -1120,7 +1505,8 @@ const file_posthorn_v1_deployment_service_proto_rawDesc = "" +
 	"\vdifferences\x18\x04 \x03(\v2\x17.posthorn.v1.DifferenceR\vdifferences\x12\x1a\n" +
 	"\bwarnings\x18\x05 \x03(\tR\bwarnings\x12\x1f\n" +
 	"\vneeds_force\x18\x06 \x03(\tR\n" +
-	"needsForce\"b\n" +
+	"needsForce\x121\n" +
+	"\x14restored_deployments\x18\a \x03(\x04R\x13restoredDeployments\"b\n" +
 	"\n" +
 	"Difference\x12\x14\n" +
 	"\x05stage\x18\x01 \x01(\tR\x05stage\x12\x10\n" +
@@ -1137,11 +1523,19 @@ const file_posthorn_v1_deployment_service_proto_rawDesc = "" +
 	"\x0fmasked_document\x18\x02 \x01(\tR\x0emaskedDocument\x12\x12\n" +
 	"\x04file\x18\x03 \x01(\tR\x04file\"/\n" +
 	"\x16ListDeploymentsRequest\x12\x15\n" +
-	"\x06api_id\x18\x01 \x01(\tR\x05apiId\"\xa6\x01\n" +
+	"\x06api_id\x18\x01 \x01(\tR\x05apiId\"\xb3\x02\n" +
 	"\x17ListDeploymentsResponse\x12,\n" +
 	"\x04apis\x18\x01 \x03(\v2\x18.posthorn.v1.DeployedApiR\x04apis\x12'\n" +
 	"\x0fabsent_revision\x18\x02 \x01(\tR\x0eabsentRevision\x124\n" +
-	"\x06grants\x18\x03 \x03(\v2\x1c.posthorn.v1.DeploymentGrantR\x06grants\"\xf9\x01\n" +
+	"\x06grants\x18\x03 \x03(\v2\x1c.posthorn.v1.DeploymentGrantR\x06grants\x12!\n" +
+	"\fcluster_name\x18\x04 \x01(\tR\vclusterName\x12#\n" +
+	"\n" +
+	"generation\x18\x05 \x01(\rH\x00R\n" +
+	"generation\x88\x01\x01\x12$\n" +
+	"\vmay_restore\x18\x06 \x01(\bH\x01R\n" +
+	"mayRestore\x88\x01\x01B\r\n" +
+	"\v_generationB\x0e\n" +
+	"\f_may_restore\"\xf9\x01\n" +
 	"\vDeployedApi\x12\x15\n" +
 	"\x06api_id\x18\x01 \x01(\tR\x05apiId\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\tR\brevision\x122\n" +
@@ -1149,7 +1543,7 @@ const file_posthorn_v1_deployment_service_proto_rawDesc = "" +
 	"\vdeployments\x18\x04 \x03(\v2\x17.posthorn.v1.DeploymentR\vdeployments\x12)\n" +
 	"\x11is_hidden_by_file\x18\x05 \x01(\bR\x0eisHiddenByFile\x12\x1d\n" +
 	"\n" +
-	"may_deploy\x18\x06 \x01(\bR\tmayDeploy\"\xdf\x01\n" +
+	"may_deploy\x18\x06 \x01(\bR\tmayDeploy\"\x82\x02\n" +
 	"\rDeployedStage\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -1159,7 +1553,8 @@ const file_posthorn_v1_deployment_service_proto_rawDesc = "" +
 	"\n" +
 	"is_closing\x18\x04 \x01(\bR\tisClosing\x122\n" +
 	"\ahistory\x18\x05 \x03(\v2\x18.posthorn.v1.StageChangeR\ahistory\x12\x16\n" +
-	"\x06digest\x18\x06 \x01(\tR\x06digest\"n\n" +
+	"\x06digest\x18\x06 \x01(\tR\x06digest\x12!\n" +
+	"\fis_restoring\x18\a \x01(\bR\visRestoring\"n\n" +
 	"\vStageChange\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\x04R\n" +
@@ -1186,12 +1581,18 @@ const file_posthorn_v1_deployment_service_proto_rawDesc = "" +
 	"\x11expected_revision\x18\x03 \x01(\tR\x10expectedRevision\"S\n" +
 	"\x13RemoveStageResponse\x12\x16\n" +
 	"\x06closed\x18\x01 \x01(\x04R\x06closed\x12$\n" +
-	"\x0eis_api_removed\x18\x02 \x01(\bR\fisApiRemoved2\xde\x02\n" +
+	"\x0eis_api_removed\x18\x02 \x01(\bR\fisApiRemoved\"0\n" +
+	"\x18ExportDeploymentsRequest\x12\x14\n" +
+	"\x05stale\x18\x01 \x01(\bR\x05stale\"1\n" +
+	"\x19ExportDeploymentsResponse\x12\x14\n" +
+	"\x05chunk\x18\x01 \x01(\fR\x05chunk2\x96\x04\n" +
 	"\x11DeploymentService\x12A\n" +
 	"\x06Deploy\x12\x1a.posthorn.v1.DeployRequest\x1a\x1b.posthorn.v1.DeployResponse\x12V\n" +
 	"\rGetDeployment\x12!.posthorn.v1.GetDeploymentRequest\x1a\".posthorn.v1.GetDeploymentResponse\x12\\\n" +
 	"\x0fListDeployments\x12#.posthorn.v1.ListDeploymentsRequest\x1a$.posthorn.v1.ListDeploymentsResponse\x12P\n" +
-	"\vRemoveStage\x12\x1f.posthorn.v1.RemoveStageRequest\x1a .posthorn.v1.RemoveStageResponseB?\n" +
+	"\vRemoveStage\x12\x1f.posthorn.v1.RemoveStageRequest\x1a .posthorn.v1.RemoveStageResponse\x12P\n" +
+	"\vRestoreBans\x12\x1f.posthorn.v1.RestoreBansRequest\x1a .posthorn.v1.RestoreBansResponse\x12d\n" +
+	"\x11ExportDeployments\x12%.posthorn.v1.ExportDeploymentsRequest\x1a&.posthorn.v1.ExportDeploymentsResponse0\x01B?\n" +
 	"\vposthorn.v1B\x1bDeploymentServiceOuterClassZ\x13posthorn/posthornv1b\x06proto3"
 
 var (
@@ -1206,43 +1607,58 @@ func file_posthorn_v1_deployment_service_proto_rawDescGZIP() []byte {
 	return file_posthorn_v1_deployment_service_proto_rawDescData
 }
 
-var file_posthorn_v1_deployment_service_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_posthorn_v1_deployment_service_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_posthorn_v1_deployment_service_proto_goTypes = []any{
-	(*DeployRequest)(nil),           // 0: posthorn.v1.DeployRequest
-	(*DeployResponse)(nil),          // 1: posthorn.v1.DeployResponse
-	(*Difference)(nil),              // 2: posthorn.v1.Difference
-	(*GetDeploymentRequest)(nil),    // 3: posthorn.v1.GetDeploymentRequest
-	(*GetDeploymentResponse)(nil),   // 4: posthorn.v1.GetDeploymentResponse
-	(*ListDeploymentsRequest)(nil),  // 5: posthorn.v1.ListDeploymentsRequest
-	(*ListDeploymentsResponse)(nil), // 6: posthorn.v1.ListDeploymentsResponse
-	(*DeployedApi)(nil),             // 7: posthorn.v1.DeployedApi
-	(*DeployedStage)(nil),           // 8: posthorn.v1.DeployedStage
-	(*StageChange)(nil),             // 9: posthorn.v1.StageChange
-	(*Deployment)(nil),              // 10: posthorn.v1.Deployment
-	(*DeploymentGrant)(nil),         // 11: posthorn.v1.DeploymentGrant
-	(*RemoveStageRequest)(nil),      // 12: posthorn.v1.RemoveStageRequest
-	(*RemoveStageResponse)(nil),     // 13: posthorn.v1.RemoveStageResponse
+	(*DeployRequest)(nil),             // 0: posthorn.v1.DeployRequest
+	(*RestoredStage)(nil),             // 1: posthorn.v1.RestoredStage
+	(*RestoredDeployment)(nil),        // 2: posthorn.v1.RestoredDeployment
+	(*RestoreBansRequest)(nil),        // 3: posthorn.v1.RestoreBansRequest
+	(*RestoreBansResponse)(nil),       // 4: posthorn.v1.RestoreBansResponse
+	(*DeployResponse)(nil),            // 5: posthorn.v1.DeployResponse
+	(*Difference)(nil),                // 6: posthorn.v1.Difference
+	(*GetDeploymentRequest)(nil),      // 7: posthorn.v1.GetDeploymentRequest
+	(*GetDeploymentResponse)(nil),     // 8: posthorn.v1.GetDeploymentResponse
+	(*ListDeploymentsRequest)(nil),    // 9: posthorn.v1.ListDeploymentsRequest
+	(*ListDeploymentsResponse)(nil),   // 10: posthorn.v1.ListDeploymentsResponse
+	(*DeployedApi)(nil),               // 11: posthorn.v1.DeployedApi
+	(*DeployedStage)(nil),             // 12: posthorn.v1.DeployedStage
+	(*StageChange)(nil),               // 13: posthorn.v1.StageChange
+	(*Deployment)(nil),                // 14: posthorn.v1.Deployment
+	(*DeploymentGrant)(nil),           // 15: posthorn.v1.DeploymentGrant
+	(*RemoveStageRequest)(nil),        // 16: posthorn.v1.RemoveStageRequest
+	(*RemoveStageResponse)(nil),       // 17: posthorn.v1.RemoveStageResponse
+	(*ExportDeploymentsRequest)(nil),  // 18: posthorn.v1.ExportDeploymentsRequest
+	(*ExportDeploymentsResponse)(nil), // 19: posthorn.v1.ExportDeploymentsResponse
+	(*Ban)(nil),                       // 20: posthorn.v1.Ban
 }
 var file_posthorn_v1_deployment_service_proto_depIdxs = []int32{
-	2,  // 0: posthorn.v1.DeployResponse.differences:type_name -> posthorn.v1.Difference
-	7,  // 1: posthorn.v1.ListDeploymentsResponse.apis:type_name -> posthorn.v1.DeployedApi
-	11, // 2: posthorn.v1.ListDeploymentsResponse.grants:type_name -> posthorn.v1.DeploymentGrant
-	8,  // 3: posthorn.v1.DeployedApi.stages:type_name -> posthorn.v1.DeployedStage
-	10, // 4: posthorn.v1.DeployedApi.deployments:type_name -> posthorn.v1.Deployment
-	9,  // 5: posthorn.v1.DeployedStage.history:type_name -> posthorn.v1.StageChange
-	0,  // 6: posthorn.v1.DeploymentService.Deploy:input_type -> posthorn.v1.DeployRequest
-	3,  // 7: posthorn.v1.DeploymentService.GetDeployment:input_type -> posthorn.v1.GetDeploymentRequest
-	5,  // 8: posthorn.v1.DeploymentService.ListDeployments:input_type -> posthorn.v1.ListDeploymentsRequest
-	12, // 9: posthorn.v1.DeploymentService.RemoveStage:input_type -> posthorn.v1.RemoveStageRequest
-	1,  // 10: posthorn.v1.DeploymentService.Deploy:output_type -> posthorn.v1.DeployResponse
-	4,  // 11: posthorn.v1.DeploymentService.GetDeployment:output_type -> posthorn.v1.GetDeploymentResponse
-	6,  // 12: posthorn.v1.DeploymentService.ListDeployments:output_type -> posthorn.v1.ListDeploymentsResponse
-	13, // 13: posthorn.v1.DeploymentService.RemoveStage:output_type -> posthorn.v1.RemoveStageResponse
-	10, // [10:14] is the sub-list for method output_type
-	6,  // [6:10] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	1,  // 0: posthorn.v1.DeployRequest.restore:type_name -> posthorn.v1.RestoredStage
+	2,  // 1: posthorn.v1.RestoredStage.deployments:type_name -> posthorn.v1.RestoredDeployment
+	13, // 2: posthorn.v1.RestoredStage.history:type_name -> posthorn.v1.StageChange
+	20, // 3: posthorn.v1.RestoreBansRequest.bans:type_name -> posthorn.v1.Ban
+	6,  // 4: posthorn.v1.DeployResponse.differences:type_name -> posthorn.v1.Difference
+	11, // 5: posthorn.v1.ListDeploymentsResponse.apis:type_name -> posthorn.v1.DeployedApi
+	15, // 6: posthorn.v1.ListDeploymentsResponse.grants:type_name -> posthorn.v1.DeploymentGrant
+	12, // 7: posthorn.v1.DeployedApi.stages:type_name -> posthorn.v1.DeployedStage
+	14, // 8: posthorn.v1.DeployedApi.deployments:type_name -> posthorn.v1.Deployment
+	13, // 9: posthorn.v1.DeployedStage.history:type_name -> posthorn.v1.StageChange
+	0,  // 10: posthorn.v1.DeploymentService.Deploy:input_type -> posthorn.v1.DeployRequest
+	7,  // 11: posthorn.v1.DeploymentService.GetDeployment:input_type -> posthorn.v1.GetDeploymentRequest
+	9,  // 12: posthorn.v1.DeploymentService.ListDeployments:input_type -> posthorn.v1.ListDeploymentsRequest
+	16, // 13: posthorn.v1.DeploymentService.RemoveStage:input_type -> posthorn.v1.RemoveStageRequest
+	3,  // 14: posthorn.v1.DeploymentService.RestoreBans:input_type -> posthorn.v1.RestoreBansRequest
+	18, // 15: posthorn.v1.DeploymentService.ExportDeployments:input_type -> posthorn.v1.ExportDeploymentsRequest
+	5,  // 16: posthorn.v1.DeploymentService.Deploy:output_type -> posthorn.v1.DeployResponse
+	8,  // 17: posthorn.v1.DeploymentService.GetDeployment:output_type -> posthorn.v1.GetDeploymentResponse
+	10, // 18: posthorn.v1.DeploymentService.ListDeployments:output_type -> posthorn.v1.ListDeploymentsResponse
+	17, // 19: posthorn.v1.DeploymentService.RemoveStage:output_type -> posthorn.v1.RemoveStageResponse
+	4,  // 20: posthorn.v1.DeploymentService.RestoreBans:output_type -> posthorn.v1.RestoreBansResponse
+	19, // 21: posthorn.v1.DeploymentService.ExportDeployments:output_type -> posthorn.v1.ExportDeploymentsResponse
+	16, // [16:22] is the sub-list for method output_type
+	10, // [10:16] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_posthorn_v1_deployment_service_proto_init() }
@@ -1250,17 +1666,20 @@ func file_posthorn_v1_deployment_service_proto_init() {
 	if File_posthorn_v1_deployment_service_proto != nil {
 		return
 	}
+	file_posthorn_v1_ban_service_proto_init()
 	file_posthorn_v1_deployment_service_proto_msgTypes[0].OneofWrappers = []any{
 		(*DeployRequest_Document)(nil),
 		(*DeployRequest_Deployment)(nil),
 	}
+	file_posthorn_v1_deployment_service_proto_msgTypes[1].OneofWrappers = []any{}
+	file_posthorn_v1_deployment_service_proto_msgTypes[10].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_posthorn_v1_deployment_service_proto_rawDesc), len(file_posthorn_v1_deployment_service_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,10 +21,12 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	DeploymentService_Deploy_FullMethodName          = "/posthorn.v1.DeploymentService/Deploy"
-	DeploymentService_GetDeployment_FullMethodName   = "/posthorn.v1.DeploymentService/GetDeployment"
-	DeploymentService_ListDeployments_FullMethodName = "/posthorn.v1.DeploymentService/ListDeployments"
-	DeploymentService_RemoveStage_FullMethodName     = "/posthorn.v1.DeploymentService/RemoveStage"
+	DeploymentService_Deploy_FullMethodName            = "/posthorn.v1.DeploymentService/Deploy"
+	DeploymentService_GetDeployment_FullMethodName     = "/posthorn.v1.DeploymentService/GetDeployment"
+	DeploymentService_ListDeployments_FullMethodName   = "/posthorn.v1.DeploymentService/ListDeployments"
+	DeploymentService_RemoveStage_FullMethodName       = "/posthorn.v1.DeploymentService/RemoveStage"
+	DeploymentService_RestoreBans_FullMethodName       = "/posthorn.v1.DeploymentService/RestoreBans"
+	DeploymentService_ExportDeployments_FullMethodName = "/posthorn.v1.DeploymentService/ExportDeployments"
 )
 
 // DeploymentServiceClient is the client API for DeploymentService service.
@@ -63,6 +65,13 @@ type DeploymentServiceClient interface {
 	// and removes it. Removing the last stage also deletes the API. After an error, retry the call to continue. Needs the
 	// permission `deploy`.
 	RemoveStage(ctx context.Context, in *RemoveStageRequest, opts ...grpc.CallOption) (*RemoveStageResponse, error)
+	// Adds the bans of a backup to this cell, with their times and authors. Their stages need not exist. It skips bans that
+	// have ended, and weakens no existing ban, so it is safe to repeat. Its errors are those of `BanService`. Needs the
+	// permission `admin`.
+	RestoreBans(ctx context.Context, in *RestoreBansRequest, opts ...grpc.CallOption) (*RestoreBansResponse, error)
+	// Returns a backup for `posthorn apis restore`, as of one moment. It has the APIs for which the caller has the
+	// permission `deploy`, and the bans for which it has `list` or `inspect`. A node sends one at a time to each principal.
+	ExportDeployments(ctx context.Context, in *ExportDeploymentsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportDeploymentsResponse], error)
 }
 
 type deploymentServiceClient struct {
@@ -113,6 +122,35 @@ func (c *deploymentServiceClient) RemoveStage(ctx context.Context, in *RemoveSta
 	return out, nil
 }
 
+func (c *deploymentServiceClient) RestoreBans(ctx context.Context, in *RestoreBansRequest, opts ...grpc.CallOption) (*RestoreBansResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RestoreBansResponse)
+	err := c.cc.Invoke(ctx, DeploymentService_RestoreBans_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *deploymentServiceClient) ExportDeployments(ctx context.Context, in *ExportDeploymentsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportDeploymentsResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &DeploymentService_ServiceDesc.Streams[0], DeploymentService_ExportDeployments_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ExportDeploymentsRequest, ExportDeploymentsResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type DeploymentService_ExportDeploymentsClient = grpc.ServerStreamingClient[ExportDeploymentsResponse]
+
 // DeploymentServiceServer is the server API for DeploymentService service.
 // All implementations must embed UnimplementedDeploymentServiceServer
 // for forward compatibility.
@@ -149,6 +187,13 @@ type DeploymentServiceServer interface {
 	// and removes it. Removing the last stage also deletes the API. After an error, retry the call to continue. Needs the
 	// permission `deploy`.
 	RemoveStage(context.Context, *RemoveStageRequest) (*RemoveStageResponse, error)
+	// Adds the bans of a backup to this cell, with their times and authors. Their stages need not exist. It skips bans that
+	// have ended, and weakens no existing ban, so it is safe to repeat. Its errors are those of `BanService`. Needs the
+	// permission `admin`.
+	RestoreBans(context.Context, *RestoreBansRequest) (*RestoreBansResponse, error)
+	// Returns a backup for `posthorn apis restore`, as of one moment. It has the APIs for which the caller has the
+	// permission `deploy`, and the bans for which it has `list` or `inspect`. A node sends one at a time to each principal.
+	ExportDeployments(*ExportDeploymentsRequest, grpc.ServerStreamingServer[ExportDeploymentsResponse]) error
 	mustEmbedUnimplementedDeploymentServiceServer()
 }
 
@@ -170,6 +215,12 @@ func (UnimplementedDeploymentServiceServer) ListDeployments(context.Context, *Li
 }
 func (UnimplementedDeploymentServiceServer) RemoveStage(context.Context, *RemoveStageRequest) (*RemoveStageResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveStage not implemented")
+}
+func (UnimplementedDeploymentServiceServer) RestoreBans(context.Context, *RestoreBansRequest) (*RestoreBansResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RestoreBans not implemented")
+}
+func (UnimplementedDeploymentServiceServer) ExportDeployments(*ExportDeploymentsRequest, grpc.ServerStreamingServer[ExportDeploymentsResponse]) error {
+	return status.Error(codes.Unimplemented, "method ExportDeployments not implemented")
 }
 func (UnimplementedDeploymentServiceServer) mustEmbedUnimplementedDeploymentServiceServer() {}
 func (UnimplementedDeploymentServiceServer) testEmbeddedByValue()                           {}
@@ -264,6 +315,35 @@ func _DeploymentService_RemoveStage_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _DeploymentService_RestoreBans_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RestoreBansRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DeploymentServiceServer).RestoreBans(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DeploymentService_RestoreBans_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DeploymentServiceServer).RestoreBans(ctx, req.(*RestoreBansRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _DeploymentService_ExportDeployments_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ExportDeploymentsRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(DeploymentServiceServer).ExportDeployments(m, &grpc.GenericServerStream[ExportDeploymentsRequest, ExportDeploymentsResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type DeploymentService_ExportDeploymentsServer = grpc.ServerStreamingServer[ExportDeploymentsResponse]
+
 // DeploymentService_ServiceDesc is the grpc.ServiceDesc for DeploymentService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -287,7 +367,17 @@ var DeploymentService_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "RemoveStage",
 			Handler:    _DeploymentService_RemoveStage_Handler,
 		},
+		{
+			MethodName: "RestoreBans",
+			Handler:    _DeploymentService_RestoreBans_Handler,
+		},
 	},
-	Streams:  []grpc.StreamDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "ExportDeployments",
+			Handler:       _DeploymentService_ExportDeployments_Handler,
+			ServerStreams: true,
+		},
+	},
 	Metadata: "posthorn/v1/deployment_service.proto",
 }

@@ -7,11 +7,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use posthorn_api_gateway::address::DEFAULT_STAGE;
 use posthorn_auth::principal::Verb;
 use posthorn_authorization::callers::{Caller, Denied};
 use posthorn_base::clock::epoch_ms;
 use posthorn_cluster::bans::{Ban, BanKey, BanSubject, NEVER, SKEW_MAX_S};
 use posthorn_config::node::ApiSettings;
+use posthorn_config::parsing::values::is_name;
 use posthorn_engine::bans::{BanError, BanRequest};
 use posthorn_engine::entry_points::Engine;
 use posthorn_proto::v1::ban_service_server::BanService;
@@ -415,12 +417,12 @@ fn matches_filter(request: &ListBansRequest, key: &BanKey) -> bool {
         && (request.stage.is_empty() || *request.stage == *key.stage)
 }
 
-fn may_list(caller: &Caller, key: &BanKey) -> bool {
+pub(super) fn may_list(caller: &Caller, key: &BanKey) -> bool {
     [Verb::List, Verb::Inspect].into_iter().any(|verb| caller.may(verb, &key.api, &key.stage))
 }
 
 /// Waits for `outcome`. If the deadline passes first, the outcome is unknown.
-async fn with_deadline<T>(
+pub(super) async fn with_deadline<T>(
     deadline: Instant,
     outcome: impl Future<Output = Result<T, BanError>>,
 ) -> Result<T, BanError> {
@@ -467,6 +469,36 @@ fn parse_page_token(page_token: &str) -> Option<BanKey> {
     let (api, rest) = page_token.split_once('/')?;
     let (stage, subject) = rest.split_once(' ')?;
     Some(BanKey { api: api.into(), stage: stage.into(), subject: subject.parse().ok()? })
+}
+
+/// Validates a ban from a backup. This is the reverse of [`encode`].
+pub(super) fn decode(ban: wire::Ban) -> Result<(BanKey, Ban), Status> {
+    if !is_name(&ban.api_id) || !(is_name(&ban.stage) || ban.stage == DEFAULT_STAGE) {
+        return Err(invalid("api_id and stage: must be the names of an API and a stage"));
+    }
+    if ban.note.len() > NOTE_BYTES_MAX {
+        return Err(invalid("note: must have at most 256 bytes"));
+    }
+    let subject = match &ban.subject {
+        Some(ban::Subject::RevokedUserId(user)) => BanSubject::Tokens(parse_user(user)?),
+        Some(ban::Subject::BlockedUserId(user)) => BanSubject::User(parse_user(user)?),
+        Some(ban::Subject::BlockedAddress(address)) => parse_network(address)?,
+        None => {
+            return Err(invalid(
+                "revoked_user_id, blocked_user_id or blocked_address: one is required",
+            ));
+        }
+    };
+    let key = BanKey { api: ban.api_id.into(), stage: ban.stage.into(), subject };
+    let ban = Ban {
+        until_s: ban.until_s.unwrap_or(NEVER),
+        issued_before_s: ban.issued_before_s,
+        made_at_s: ban.made_at_s,
+        made_by: ban.made_by.into(),
+        note: ban.note.into(),
+        close: None,
+    };
+    Ok((key, ban))
 }
 
 fn encode(BanKey { api, stage, subject }: &BanKey, ban: &Ban) -> wire::Ban {

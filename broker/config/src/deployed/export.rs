@@ -7,10 +7,12 @@
 
 mod records;
 
-use std::io;
+use std::fs::File;
+use std::io::{self, BufReader};
 use std::path::Path;
 
 use posthorn_base::text_file;
+use posthorn_types::timestamps::IsoTime;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -27,8 +29,8 @@ pub use self::records::{
     ExportedHistory, ExportedPrecedence,
 };
 
-/// The size limit for reading an export. It is more than a cluster can store.
-const BYTES_MAX: u64 = 1 << 30;
+/// The end of the year 9999, which is the latest time that can be printed.
+const LAST_MS: u64 = 253_402_300_799_999;
 
 /// The content of an export file. `D` is the type of a document.
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,15 +68,31 @@ pub struct ExportedStage<D = Value> {
 
 impl Export {
     pub const FORMAT: u32 = 1;
+    /// The size limit for reading an export.
+    pub const BYTES_MAX: u64 = 1 << 30;
 
     pub fn read(file: &Path) -> Result<Export, ConfigErrors> {
         let failure = |message: String| ConfigErrors(vec![ConfigError::new(file, "", message)]);
-        let text = text_file::read(file, BYTES_MAX).map_err(|error| failure(error.to_string()))?;
+        let text =
+            text_file::read(file, Export::BYTES_MAX).map_err(|error| failure(error.to_string()))?;
         match serde_json::from_str::<Export>(&text) {
             Ok(export) if export.posthorn_export == Export::FORMAT => Ok(export),
             Ok(_) => Err(failure("is an export of a later release".to_owned())),
             Err(error) => Err(failure(format!("is not an export of deployed APIs: {error}"))),
         }
+    }
+
+    /// Returns the ID of the cluster that a file is an export of, without loading the file into
+    /// memory. Returns `None` if it is not an export.
+    pub fn cluster_id_in(file: &Path) -> Option<String> {
+        #[derive(Deserialize)]
+        struct Head {
+            revision: String,
+        }
+        let head: Head = serde_json::from_reader(BufReader::new(File::open(file).ok()?)).ok()?;
+        let (id, _) = head.revision.split_once('-')?;
+        let is_id = id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_id.then(|| id.to_owned())
     }
 
     /// Checks each stage, without the limits that an operator sets for deployments, and without
@@ -130,6 +148,30 @@ impl<D> Export<D> {
     /// Whether there is nothing to restore.
     pub fn is_empty(&self) -> bool {
         self.stages.is_empty() && self.bans.is_empty()
+    }
+
+    /// Says in one line where and when the export was taken, and how many stages, deployments and
+    /// bans it has.
+    pub fn describe(&self) -> String {
+        let plural = |count: usize, what: &str| {
+            format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+        };
+        let revision = &self.revision;
+        let stages = plural(self.stages.len(), "stage");
+        let Some(origin) = &self.origin else {
+            return format!("a cluster of an earlier release: {stages} (revision {revision})");
+        };
+
+        let ExportOrigin { cluster_name, generation, log_index, .. } = origin;
+        let cell = if origin.cell == 0 { String::new() } else { format!(", cell {}", origin.cell) };
+        let time = IsoTime(origin.taken_at_ms.min(LAST_MS));
+        let deployments = self.apis.iter().map(|api| api.deployments.len()).sum();
+        format!(
+            "cluster {cluster_name}{cell}, generation {generation}, log index {log_index}, at \
+             {time}: {stages}, {}, {} (revision {revision})",
+            plural(deployments, "deployment"),
+            plural(self.bans.len(), "ban"),
+        )
     }
 
     /// Returns the ID of the exported cluster. Each generation of a cluster has another ID.

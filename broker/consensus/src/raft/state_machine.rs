@@ -15,7 +15,9 @@ use std::sync::Arc;
 use futures_util::{Stream, StreamExt as _};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use parking_lot::Mutex;
 use posthorn_base::descriptors::{Backoff, is_shortage};
+use posthorn_cluster::directory::digests::{DigestHistory, DigestRecorder, ReplicaDigests};
 use posthorn_cluster::directory::{Applied, Directory, DirectoryCommand};
 use posthorn_types::ids::NodeRun;
 use posthorn_types::sync::RwLock;
@@ -41,6 +43,9 @@ pub struct Replica {
 /// The directory, and the watches through which tasks learn of its changes.
 struct ReplicaState {
     directory: RwLock<Directory>,
+    /// Changes only under the write lock of `directory`.
+    recorder: Mutex<DigestRecorder>,
+    digests: watch::Sender<ReplicaDigests>,
     /// The index of the last applied entry.
     applied: watch::Sender<Option<u64>>,
     epoch: watch::Sender<u64>,
@@ -73,8 +78,11 @@ impl Replica {
         let directory = Directory::default();
         let epoch = watch::Sender::new(directory.epoch());
         let version = watch::Sender::new(directory.version());
+        let recorder = DigestRecorder::new(&directory, None);
         let shared = ReplicaState {
             directory: RwLock::new(directory),
+            digests: watch::Sender::new(recorder.digests()),
+            recorder: Mutex::new(recorder),
             applied: watch::Sender::new(None),
             epoch,
             version,
@@ -137,6 +145,25 @@ impl Replica {
         self.shared.deployed.subscribe()
     }
 
+    /// Returns a watch of the digests of the deployments and the bans.
+    pub(crate) fn watch_digests(&self) -> watch::Receiver<ReplicaDigests> {
+        self.shared.digests.subscribe()
+    }
+
+    /// Calls `read` with the history of this replica's digests. Applying waits for it.
+    pub fn read_history<T>(&self, read: impl FnOnce(&DigestHistory) -> T) -> T {
+        read(self.shared.recorder.lock().history())
+    }
+
+    /// Waits until this replica has applied the last change in the history of another, and returns
+    /// whether the two agree. A revision alone does not show that they have the same deployments.
+    pub async fn agrees_with(&self, other: &DigestHistory) -> bool {
+        if let Some(change) = other.changes.back() {
+            self.wait_applied(change.index).await;
+        }
+        self.read_history(|history| history.first_difference(other).is_none())
+    }
+
     /// Reports that the node has compiled this revision of the deployments, and serves its stages.
     pub fn on_served(&self, revision: u64) {
         self.shared.served.send_replace(revision);
@@ -153,15 +180,24 @@ impl Replica {
         self.wait_served(self.read(|directory| directory.deployments().revision)).await;
     }
 
-    /// Applies the commands under one write lock, and returns the outcome of each.
-    fn apply<'a>(&self, commands: impl Iterator<Item = &'a DirectoryCommand>) -> Vec<Applied> {
+    /// Applies the entries under one write lock, and returns the outcome of each command.
+    fn apply<'a>(&self, entries: impl Iterator<Item = &'a RaftEntry>) -> Vec<Applied> {
         let mut directory = self.shared.directory.write();
-        commands.map(|command| directory.apply(command)).collect()
+        let mut outcomes = Vec::new();
+        for entry in entries {
+            let command = entry_command(entry);
+            outcomes.extend(command.map(|command| directory.apply(command)));
+            self.shared.recorder.lock().on_applied(entry.log_id.index, command, &directory);
+        }
+        outcomes
     }
 
-    /// Replaces the whole directory, and returns the previous one.
-    fn replace(&self, directory: Directory) -> Directory {
-        std::mem::replace(&mut *self.shared.directory.write(), directory)
+    /// Replaces the whole directory with that of a snapshot, and returns the previous one.
+    fn replace(&self, directory: Directory, applied: Option<LogId>) -> Directory {
+        let recorder = DigestRecorder::new(&directory, applied.map(|applied| applied.index));
+        let mut current = self.shared.directory.write();
+        *self.shared.recorder.lock() = recorder;
+        std::mem::replace(&mut *current, directory)
     }
 
     /// Updates the watches, after entries or a snapshot were applied.
@@ -172,6 +208,8 @@ impl Replica {
         send_if_changed(&self.shared.version, version);
         let revision = self.read(|directory| directory.deployments().revision);
         send_if_changed(&self.shared.deployed, revision);
+        let digests = self.shared.recorder.lock().digests();
+        send_if_changed(&self.shared.digests, digests);
     }
 }
 
@@ -193,6 +231,11 @@ impl StateMachine {
         self.replica.clone()
     }
 
+    /// Returns the last applied entry, and a cheap copy of the directory as of that entry.
+    pub(crate) fn state(&self) -> (Option<LogId>, Directory) {
+        (self.applied, self.replica.read(Directory::clone))
+    }
+
     /// Returns a handle to the snapshots, for example to receive one from the leader.
     pub fn snapshots(&self) -> Snapshots {
         self.snapshots.clone()
@@ -200,8 +243,7 @@ impl StateMachine {
 
     /// Applies a batch of entries under one write lock, and then responds to their proposers.
     fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) {
-        let commands = batch.iter().filter_map(|(entry, _)| entry_command(entry));
-        let mut outcomes = self.replica.apply(commands).into_iter();
+        let mut outcomes = self.replica.apply(batch.iter().map(|(entry, _)| entry)).into_iter();
 
         let mut responses = Vec::new();
         for (entry, responder) in batch {
@@ -271,7 +313,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let install = move || snapshots.install(&expected, &snapshot);
         let directory = retry_on_shortage("install a snapshot", install).await?;
 
-        let before = self.replica.replace(directory);
+        let before = self.replica.replace(directory, meta.last_log_id);
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.replica.on_applied(self.applied);

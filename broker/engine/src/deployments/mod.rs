@@ -27,8 +27,10 @@
 //! * Memory: `config/deployed/footprint`, `core/cluster/deployments/memory`, `trial`.
 //! * Metrics: `runtime/telemetry/registry/series_owner` and `scrapers`.
 
+pub mod export;
 mod participant;
 mod request;
+mod restore;
 mod revision;
 mod serving;
 mod trial;
@@ -42,7 +44,8 @@ use futures_util::stream::FuturesUnordered;
 use posthorn_cluster::deployments::removal::{self, StageRemoval};
 use posthorn_cluster::deployments::rollout::{Rollout, RolloutStep};
 use posthorn_cluster::deployments::{
-    DeployRejection, DeploymentChange, Deployments, DocumentSource, Precedence, StoredDocument,
+    DeployRejection, DeployedApi, DeploymentChange, Deployments, DocumentSource, Precedence,
+    StoredDocument,
 };
 use posthorn_cluster::directory::{Directory, DirectoryCommand, VERSION_6, VERSION_7};
 use posthorn_config::Config;
@@ -78,6 +81,8 @@ struct DeployOperation<'a> {
     deadline: Instant,
     /// The error that the caller gets if the call times out now.
     timeout_error: DeployError,
+    /// Whether a node that has tried the document would serve a stage that is being restored.
+    has_older_node: bool,
 }
 
 impl Deployer {
@@ -126,27 +131,7 @@ impl Deployer {
             let parsed = Document::parse(&api, &text);
             let (document, warnings) =
                 parsed.map_err(|errors| DeployError::Invalid(error_lines(&errors.0)))?;
-            let digest: Arc<str> = digest_of(&document.masked()).into();
-
-            // An equal document keeps its stored text, so that another order of keys makes no new
-            // deployment.
-            let mut documents = deployed_api
-                .iter()
-                .flat_map(|deployed_api| deployed_api.deployments.values())
-                .map(|deployment| &deployment.document);
-            let equal = documents.find(|stored| {
-                stored.digest == digest
-                    && Document::stored(&api, stored.format, &stored.text).as_ref()
-                        == Some(&document)
-            });
-            let text = match equal {
-                Some(stored) => stored.text.clone(),
-                None => document.to_stored_json().into(),
-            };
-            Ok((
-                StoredDocument { format: Document::FORMAT, text, digest },
-                warning_lines(&warnings),
-            ))
+            Ok((stored_form(&document, deployed_api.as_deref()), warning_lines(&warnings)))
         };
         self.participant.compiler.run(parse).await.ok_or(DeployError::Busy)?
     }
@@ -158,9 +143,18 @@ impl Deployer {
         request: &DeployRequest,
         deadline: Instant,
     ) -> Result<Deployed, DeployError> {
-        let mut call =
-            DeployOperation { deployer: self, deadline, timeout_error: DeployError::NoQuorum };
-        let result = timeout_at(deadline.into(), call.deploy(request)).await;
+        let mut call = DeployOperation {
+            deployer: self,
+            deadline,
+            timeout_error: DeployError::NoQuorum,
+            has_older_node: false,
+        };
+        let result = match &request.restore {
+            Some(restore) => {
+                timeout_at(deadline.into(), Box::pin(call.restore(request, restore))).await
+            }
+            None => timeout_at(deadline.into(), call.deploy(request)).await,
+        };
         result.unwrap_or(Err(call.timeout_error))
     }
 
@@ -174,8 +168,12 @@ impl Deployer {
         deadline: Instant,
     ) -> Result<(u64, bool), DeployError> {
         let topic = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone };
-        let mut call =
-            DeployOperation { deployer: self, deadline, timeout_error: DeployError::NoQuorum };
+        let mut call = DeployOperation {
+            deployer: self,
+            deadline,
+            timeout_error: DeployError::NoQuorum,
+            has_older_node: false,
+        };
         let result = timeout_at(deadline.into(), call.remove(&topic, expected)).await;
 
         // If the call has timed out while the stage still has connections, the error says so.
@@ -267,10 +265,13 @@ impl DeployOperation<'_> {
         // use. Nodes with an older protocol version would drop it from their replicas, and the
         // nodes would then disagree.
         if self.deployer.consensus.replica().read(Directory::version) >= VERSION_7 {
-            rollout.set_precedence(decide_precedence(
-                deploy_request,
-                &self.deployer.serving().config(),
-            ));
+            let precedence = match &deploy_request.restore {
+                Some(restore) => restore.precedence_to_record(&deployments),
+                None => Some(decide_precedence(deploy_request, &self.deployer.serving().config())),
+            };
+            if let Some(precedence) = precedence {
+                rollout.set_precedence(precedence);
+            }
         }
 
         let request = RolloutRequest {
@@ -286,6 +287,7 @@ impl DeployOperation<'_> {
         };
 
         let mut review = None;
+        let mut is_hidden = false;
         let (number, revision) = loop {
             match self.decide_next_step(|directory| rollout.step(directory)).await? {
                 RolloutStep::Try(runs) => {
@@ -313,13 +315,24 @@ impl DeployOperation<'_> {
                 RolloutStep::Propose(change) => self.propose(change).await?,
                 RolloutStep::Await(runs, revision) => {
                     let request = RolloutRequest { revision, ..request.clone() };
-                    self.await_runs(&runs, &request, |run, _| rollout.on_confirmed(run)).await?;
+                    let on_response = |run, response: RolloutAnswer| {
+                        is_hidden |= response.is_hidden;
+                        rollout.on_confirmed(run);
+                    };
+                    self.await_runs(&runs, &request, on_response).await?;
                 }
                 RolloutStep::Live(receipt) => break (Some(receipt.deployment), receipt.revision),
                 RolloutStep::Rejected(rejection) => return Err(rejection.into()),
                 RolloutStep::Unknown => return Err(DeployError::Unknown),
             }
         };
+        let mut review: Review = review.unwrap_or_default();
+        if is_hidden && deploy_request.reclaims_id() {
+            let api = &deploy_request.api;
+            review
+                .warnings
+                .push(format!("the file that defines `{api}` still hides the deployment"));
+        }
         Ok(Deployed {
             number: number.unwrap_or_default(),
             revision: self.deployer.revision(revision),
@@ -328,7 +341,7 @@ impl DeployOperation<'_> {
                 .consensus
                 .replica()
                 .read(|directory| rollout.confirmations(directory)),
-            review: review.unwrap_or_default(),
+            review,
         })
     }
 
@@ -423,10 +436,12 @@ impl DeployOperation<'_> {
         self.timeout_error = DeployError::Unchecked(runs.iter().map(|run| run.node).collect());
 
         let mut warnings = Vec::new();
+        let mut has_older_node = false;
         let on_response = |run: NodeRun, response: RolloutAnswer| {
             // `is_hidden` means that a file of that node defines the same API, and would be served
             // instead. With `is_behind_file`, the caller accepts that.
-            if response.is_hidden && !deploy_request.is_behind_file {
+            if response.is_hidden && !deploy_request.is_behind_file && !deploy_request.reclaims_id()
+            {
                 return Err(DeployError::DefinedByFile(run.node));
             }
             if !response.errors.is_empty() {
@@ -440,11 +455,13 @@ impl DeployOperation<'_> {
                 ));
             }
             warnings = response.warnings;
+            has_older_node |= !response.knows_restoring;
             rollout.on_confirmed(run);
             Ok(())
         };
 
         self.call_all(&runs, request, on_response).await?;
+        self.has_older_node |= has_older_node;
         self.timeout_error = DeployError::NoQuorum;
         Ok(warnings)
     }
@@ -498,7 +515,9 @@ impl DeployOperation<'_> {
             on_response(run, response);
             Ok(())
         };
-        self.call_all(runs, request, accept).await?;
+        let history = self.deployer.consensus.replica().read_history(|history| history.latest());
+        let request = RolloutRequest { history: Some(history.to_message()), ..request.clone() };
+        self.call_all(runs, &request, accept).await?;
         self.timeout_error = DeployError::Unknown;
         Ok(())
     }
@@ -530,6 +549,25 @@ impl DeployOperation<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the form in which a document of this API is stored.
+fn stored_form(document: &Document, api: Option<&DeployedApi>) -> StoredDocument {
+    let digest: Arc<str> = digest_of(&document.masked()).into();
+    // An equal document keeps its stored text, so that another order of keys makes no new
+    // deployment.
+    let mut documents =
+        api.iter().flat_map(|api| api.deployments.values()).map(|deployment| &deployment.document);
+    let equal = documents.find(|stored| {
+        stored.digest == digest
+            && Document::stored(document.api_id(), stored.format, &stored.text).as_ref()
+                == Some(document)
+    });
+    let text = match equal {
+        Some(stored) => stored.text.clone(),
+        None => document.to_stored_json().into(),
+    };
+    StoredDocument { format: Document::FORMAT, text, digest }
 }
 
 /// Decides which of the deployed stages come *first*: they get their name if a stage of an API from

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use posthorn_base::count_limit::CountLimit;
 use posthorn_cluster::deployments::memory::MemoryBudget;
-use posthorn_consensus::Consensus;
+use posthorn_cluster::directory::digests::DigestHistory;
+use posthorn_consensus::{Consensus, Wire as _};
 use posthorn_proto::cluster::v1::{RolloutAnswer, RolloutRequest};
 use posthorn_types::close::CloseFrame;
 use posthorn_types::message::topic::{Audience, Topic};
@@ -65,8 +66,15 @@ impl Participant {
     /// Waits until this node serves the request's revision, and closes the connections of stages
     /// that are being removed. The response says whether all of the request's stages are done.
     async fn await_served(&self, request: &RolloutRequest) -> RolloutAnswer {
-        let served = self.consensus.replica().wait_served(request.revision);
-        if tokio::time::timeout(WAIT_MAX, served).await.is_err() {
+        let served = async {
+            self.consensus.replica().wait_served(request.revision).await;
+            self.serving.export.wait_saved(request.revision).await;
+            match DigestHistory::from_message(request.history.clone().unwrap_or_default()) {
+                Ok(at_caller) => self.consensus.replica().agrees_with(&at_caller).await,
+                Err(_) => false,
+            }
+        };
+        if tokio::time::timeout(WAIT_MAX, served).await != Ok(true) {
             return RolloutAnswer::default();
         }
 

@@ -7,10 +7,9 @@
 //! which of them it serves, and keeps the outcome in `Config::verdicts`. It selects them again when
 //! a deployment takes or gives up such an ID.
 //!
-//! This module also reports the problems of deployed APIs, and keeps the *export*: a file in the
-//! data directory with the current documents of the deployed stages.
+//! This module also reports the problems of deployed APIs, and of the *export*: a backup in the
+//! data directory.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use posthorn_base::clock::epoch_ms;
 use posthorn_cluster::deployments::Deployments;
 use posthorn_config::Config;
 use posthorn_config::deployed::deployed_names::{DeployedName, DeployedNames};
-use posthorn_config::deployed::{CatalogProblem, Export, ExportedStage, ProblemKind, StoredStage};
+use posthorn_config::deployed::{CatalogProblem, ProblemKind, StoredStage};
 use posthorn_config::output::definitions::digest_of;
 use posthorn_consensus::Consensus;
 use posthorn_proto::v1::DeploymentProblem;
@@ -29,18 +28,15 @@ use posthorn_runtime::telemetry::{
 };
 use posthorn_stages::{ReloadState, Stages};
 use serde_json::json;
-use serde_json::value::RawValue;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::{info, warn};
 
-use crate::deployments::revision::Revision;
+use crate::deployments::export::AutomaticExport;
 use crate::entry_points::Engine;
 
-/// The longest pause between two checks of the secret files that deployed stages use. Also the
-/// shortest pause between two writes of the export.
+/// The longest pause between two checks of the secret files that deployed stages use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const EXPORT_FILE: &str = "deployments.json";
 const STATUS_PROBLEMS_MAX: usize = 100;
 
 /// Keeps the stages that this node serves up to date.
@@ -50,7 +46,9 @@ pub struct StageKeeper {
     config: Mutex<Arc<Config>>,
     /// Each build holds this lock, so that none replaces the result of a later one.
     build_state: Mutex<BuildState>,
-    problems: Mutex<DeploymentProblems>,
+    /// The problems of deployed APIs at the last report. They are not logged again.
+    problems: Mutex<Vec<CatalogProblem>>,
+    pub(super) export: AutomaticExport,
 }
 
 /// A callback that reloads the files, selects them again, and blocks until the node serves them.
@@ -63,15 +61,6 @@ struct BuildState {
     served_revision: Option<u64>,
 }
 
-/// The current problems of deployed APIs, for operators.
-#[derive(Default)]
-struct DeploymentProblems {
-    /// Set if the last export has failed.
-    export: Option<CatalogProblem>,
-    /// The problems at the last report. They are not logged again.
-    reported: Vec<CatalogProblem>,
-}
-
 impl StageKeeper {
     pub fn new(
         engine: Arc<Engine>,
@@ -81,6 +70,7 @@ impl StageKeeper {
     ) -> Arc<StageKeeper> {
         let builder = Mutex::new(BuildState { reload_state, served_revision: None });
         show_deployment_memory(0, config.deployments_bytes_max());
+        let export = AutomaticExport::new(consensus.clone(), config.clone());
         let config = Mutex::new(config);
         Arc::new(StageKeeper {
             engine,
@@ -88,6 +78,7 @@ impl StageKeeper {
             config,
             build_state: builder,
             problems: Mutex::default(),
+            export,
         })
     }
 
@@ -113,7 +104,7 @@ impl StageKeeper {
     /// Follows the deployments, and keeps the export. Calls `reselect` when a deployment takes or
     /// gives up the ID of a file's API. Never returns.
     pub async fn run(self: Arc<StageKeeper>, reselect: Reselect) {
-        tokio::join!(self.follow_deployments(reselect), self.keep_export());
+        tokio::join!(self.follow_deployments(reselect), self.export.keep());
     }
 
     /// Returns the digest of the deployed stages, and their problems.
@@ -131,7 +122,7 @@ impl StageKeeper {
             text: problem.text.clone(),
         };
         let problems = self.problems.lock();
-        (digest, problems.reported.iter().take(STATUS_PROBLEMS_MAX).map(describe).collect())
+        (digest, problems.iter().take(STATUS_PROBLEMS_MAX).map(describe).collect())
     }
 
     /// Refreshes the stages after each change of the deployments, and every [`CHECK_INTERVAL`].
@@ -140,12 +131,15 @@ impl StageKeeper {
         loop {
             let revision = *revisions.borrow_and_update();
             // The operator's *grants* allow deployments. With no grant and no deployment so far,
-            // there is nothing to do.
+            // there is nothing to build.
             if revision > 0 || !self.config().grants.is_empty() {
                 let this = self.clone();
                 let reselect = reselect.clone();
                 // The task fails only if the runtime is stopping.
                 let _ = spawn_blocking(move || this.refresh(revision, &reselect)).await;
+            } else if self.export.failure().is_some() || !self.problems.lock().is_empty() {
+                // A cluster without deployments still exports its bans.
+                self.report_problems();
             }
             let _ = timeout(CHECK_INTERVAL, revisions.changed()).await;
         }
@@ -217,12 +211,22 @@ impl StageKeeper {
         let stages = self.engine.stages();
         let mut problems = self.problems.lock();
         let mut current = stages.deployed.problems();
-        current.extend(problems.export.clone());
+        current.extend(self.export.failure().map(|text| CatalogProblem {
+            api: "".into(),
+            stage: "".into(),
+            kind: ProblemKind::Export,
+            text,
+        }));
 
-        // Do not log a stage that is closing. Every stage that is removed closes for a moment, and
-        // if the removal fails, its caller gets an error.
-        let failures = current.iter().filter(|problem| problem.kind != ProblemKind::Closing);
-        for problem in failures.filter(|problem| !problems.reported.contains(problem)) {
+        // Do not log a stage that is closing or restoring. Every stage that is removed or restored
+        // is in that state for a moment, and if the change fails, its caller gets an error.
+        let is_changing = |problem: &CatalogProblem| {
+            let slot = stages.deployed.slot(&problem.api, &problem.stage);
+            problem.kind == ProblemKind::Closing
+                || slot.is_some_and(|slot| slot.stored.is_restoring)
+        };
+        let failures = current.iter().filter(|problem| !is_changing(problem));
+        for problem in failures.filter(|problem| !problems.contains(problem)) {
             let CatalogProblem { api, stage, kind, text } = problem.clone();
             warn!(%api, %stage, kind = kind.name(), cause = text, "a deployed API has a problem");
             // Also show the problem in the operators' list of failures.
@@ -234,43 +238,7 @@ impl StageKeeper {
         }
 
         show_deployment_problems(&current.iter().map(|problem| problem.kind).collect::<Vec<_>>());
-        problems.reported = current;
-    }
-
-    /// Writes the export after each change. This has its own task, so that a slow disk delays no
-    /// deployment.
-    async fn keep_export(&self) {
-        let config = self.config();
-        let file = config.cluster.folder_in(&config.node.data_dir).join(EXPORT_FILE);
-        let mut revisions = self.consensus.replica().watch_deployments();
-        let mut ready = self.consensus.watch_ready();
-        let mut saved_revision = 0;
-
-        // `wait_for` cannot fail, because both senders live as long as this node. The export waits
-        // until the node is ready, because its replica of the directory may be older than the file
-        // until then.
-        while revisions.wait_for(|revision| *revision > saved_revision).await.is_ok()
-            && ready.wait_for(|is_ready| *is_ready).await.is_ok()
-        {
-            let deployments = self.deployments();
-            let revision = Revision::new(&self.consensus, deployments.revision);
-            let path = file.clone();
-            let Ok(result) = spawn_blocking(move || export(&deployments, revision, &path)).await
-            else {
-                return;
-            };
-
-            if result.is_ok() {
-                saved_revision = revision.number;
-            }
-            self.problems.lock().export = result.err().map(|error| CatalogProblem {
-                api: "".into(),
-                stage: "".into(),
-                kind: ProblemKind::Export,
-                text: format!("cannot write {}: {error}", file.display()),
-            });
-            sleep(CHECK_INTERVAL).await;
-        }
+        *problems = current;
     }
 
     fn deployments(&self) -> Deployments {
@@ -288,6 +256,7 @@ fn stages_in(deployments: &Deployments) -> impl Iterator<Item = StoredStage> {
             text: deployment.document.text.clone(),
             digest: deployment.document.digest.clone(),
             is_closing: stage.closing_since.is_some(),
+            is_restoring: stage.is_restoring,
             is_first: api
                 .precedence
                 .as_ref()
@@ -305,23 +274,4 @@ fn names_in(deployments: &Deployments) -> impl Iterator<Item = DeployedName> {
         }
         Some(DeployedName { api: id.clone(), is_recorded: api.precedence.is_some() })
     })
-}
-
-/// Writes the documents of all stages that are not being removed to `file`.
-fn export(deployments: &Deployments, revision: Revision, file: &Path) -> std::io::Result<()> {
-    let mut stages = Vec::new();
-    for (id, api) in &deployments.apis {
-        for (name, stage, deployment) in
-            api.current_deployments().filter(|(_, stage, _)| stage.closing_since.is_none())
-        {
-            stages.push(ExportedStage {
-                api_id: id.to_string(),
-                stage: name.to_string(),
-                deployment: stage.current(),
-                note: deployment.authorship.note.to_string(),
-                document: serde_json::from_str::<&RawValue>(&deployment.document.text)?,
-            });
-        }
-    }
-    Export::of_stages(revision.to_string(), stages).save(file)
 }

@@ -28,11 +28,14 @@ pub(in crate::cli) enum ApisCommand {
     List(ListArguments),
     /// Print the API file that a stage serves. Needs the permission `API/*/deploy`.
     Get(GetArguments),
-    /// Back up the current API definition of each stage that you may deploy. Fails if there is no
-    /// such stage.
+    /// Back up the APIs that you may deploy, with their earlier deployments, and the bans that you
+    /// may list. Fails if there is nothing to back up.
     Export(ExportArguments),
-    /// Deploy the stages of an export that the cluster lacks. Existing stages do not change, so the
-    /// command is safe to retry.
+    /// Restore the bans and the stages of an export that the cluster lacks. Existing stages do not
+    /// change, so the command is safe to retry.
+    ///
+    /// Needs the permission `API/*/deploy`. Bans, earlier deployments and the precedence over files
+    /// also need `admin`. Waits for a cluster that is still forming.
     Restore(RestoreArguments),
     /// Close a stage's connections, delete its histories, and remove it. Removing the last stage
     /// deletes the API's deployments.
@@ -131,19 +134,33 @@ pub(in crate::cli) struct GetArguments {
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct ExportArguments {
-    /// Write or replace this file, with mode 0600. The default is standard output.
+    /// Write or replace this file, with mode 0600. An export of another cluster or generation is
+    /// renamed first. The default is standard output.
     #[arg(long, value_name = "FILE")]
     pub(super) output: Option<PathBuf>,
-    /// Print the export in one line. With --output, print JSON: `file`, `stages`, `revision`.
+    /// Print the export in one line. With --output, print JSON: `file`, `stages`, `revision`,
+    /// `bans`.
     #[arg(long)]
     pub(super) json: bool,
+    /// Let the node respond from its own data, without a quorum. It may lack changes that other
+    /// nodes have.
+    #[arg(long)]
+    pub(super) stale: bool,
+    /// Instead of calling a node, read the data directory of a stopped one. The directory does not
+    /// change.
+    #[arg(long, value_name = "DIR", conflicts_with = "stale")]
+    pub(super) data_dir: Option<PathBuf>,
+    /// The generation to read with --data-dir. The default is the latest one in the directory.
+    #[arg(long, value_name = "NUMBER", requires = "data_dir")]
+    pub(super) generation: Option<u32>,
     #[command(flatten)]
     pub(super) call: CallArguments,
 }
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct RestoreArguments {
-    /// The output of `posthorn apis export`, or a node's `deployments.json`.
+    /// The output of `posthorn apis export`, or a node's `deployments.json`. With a node's
+    /// `data_dir`, the command reads the generation before the cluster's own.
     #[arg(value_name = "FILE")]
     pub(super) file: PathBuf,
     #[command(flatten)]

@@ -1,16 +1,13 @@
-//! `posthorn apis export`: backs up the deployed APIs to a file.
-//!
-//! A *deployment* is one uploaded version of an API, and its *document* is the API's definition.
-//! Each *stage* (an instance of the API, such as `prod`) serves one deployment. A *revision*
-//! identifies the state of an API's deployments, and changes with each change.
+//! `posthorn apis export`: takes an *export*, a backup of the deployed APIs and the bans, from a
+//! running node or from the data directory of a stopped one.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+mod earlier_nodes;
+mod output;
+
 use std::path::Path;
 
-use posthorn_base::ids;
-use posthorn_config::deployed::{Document, Export, ExportedStage};
+use posthorn_config::deployed::Export;
+use posthorn_engine::deployments::export::read_stopped_node;
 use serde_json::json;
 
 use super::arguments::ExportArguments;
@@ -21,81 +18,77 @@ use crate::cli::print::{self, plural};
 
 /// Writes an export to `--output`, or else to standard output.
 pub(super) async fn export(arguments: &ExportArguments) -> Result<(), Exit> {
-    let mut service = DeploymentClient::connect(&arguments.call).await?;
-    let export = fetch_export(&mut service).await?;
-    // After a loss of all data, a scheduled export must not replace the backup with an empty one.
-    if export.stages.is_empty() {
-        let hint =
-            "an export has the deployed APIs for which you have the permission `API/*/deploy`";
-        return Err(fail(Exit::Failed, "there is no stage to export", Some(hint)));
-    }
-
-    let value = json!(export);
-    let text = print::escape_json(&format!("{value:#}\n"));
-    let Some(file) = &arguments.output else {
-        return if arguments.json { print::json(&value) } else { print::text(&text) };
+    let export = match &arguments.data_dir {
+        Some(data_dir) => read_disk(data_dir, arguments.generation)?,
+        None => fetch(arguments).await?,
     };
-    let name = file.display().to_string();
-    replace_file(file, &text)
-        .map_err(|error| fail(Exit::Failed, &format!("{name}: {error}"), None))?;
-    let count = export.stages.len() as u64;
-    if arguments.json {
-        report_json(&json!({ "file": name, "stages": count, "revision": export.revision }));
+
+    let is_one_line = arguments.json && arguments.output.is_none();
+    let text = if is_one_line {
+        serde_json::to_string(&export)
     } else {
-        report(&format!("exported {} to {name}", plural(count, "stage")));
+        serde_json::to_string_pretty(&export)
+    };
+    let text = text.map_err(|error| fail(Exit::Failed, &error.to_string(), None))?;
+    let text = print::escape_json(&text) + "\n";
+    if text.len() as u64 > Export::BYTES_MAX {
+        warn("the export is too large to restore at once: take one with each team's token");
+    }
+    let Some(file) = &arguments.output else { return print::text(&text) };
+
+    let name = file.display().to_string();
+    output::replace_file(file, &text, export.cluster_id())
+        .map_err(|error| fail(Exit::Failed, &format!("{name}: {error}"), None))?;
+    let stages = export.stages.len() as u64;
+    let bans = export.bans.len() as u64;
+    if arguments.json {
+        let revision = &export.revision;
+        report_json(&json!({ "file": name, "stages": stages, "revision": revision, "bans": bans }));
+    } else if bans == 0 {
+        report(&format!("exported {} to {name}", plural(stages, "stage")));
+    } else {
+        let contents = format!("{} and {}", plural(stages, "stage"), plural(bans, "ban"));
+        report(&format!("exported {contents} to {name}"));
     }
     Ok(())
 }
 
-/// Fetches the document of each stage that the caller may deploy, except stages that are being
-/// removed.
-///
-/// The content of a deployment never changes. So the export shows the state at the moment of the
-/// first call, which lists the stages, even if they change while the documents are fetched.
-async fn fetch_export(service: &mut DeploymentClient<'_>) -> Result<Export, Exit> {
-    let listed = service.list_all().await?;
-    // A revision ends in a number. The export gets the revision with the highest number.
-    // `absent_revision` is the revision of an API that has no deployment.
-    let revisions = listed.apis.iter().map(|api| &api.revision).chain([&listed.absent_revision]);
-    let number = |revision: &&String| revision.rsplit('-').next()?.parse::<u64>().ok();
-    let revision = revisions.max_by_key(number).cloned().unwrap_or_default();
-
-    let mut stages = Vec::new();
-    for api in &listed.apis {
-        let api_id = &api.api_id;
-        if !api.may_deploy {
-            warn(&format!("{api_id} is left out: it needs the permission `{api_id}/*/deploy`"));
-            continue;
-        }
-        for stage in api.stages.iter().filter(|stage| !stage.is_closing) {
-            let document = service.document(api_id, stage.deployment).await?;
-            // The first entry of a stage's history is its current deployment.
-            stages.push(ExportedStage {
-                api_id: api_id.clone(),
-                stage: stage.name.clone(),
-                deployment: stage.deployment,
-                note: stage.history.first().map(|change| change.note.clone()).unwrap_or_default(),
-                document: Document::to_stored_tree(api_id, document),
-            });
-        }
+/// Reads the export from a stopped node's data directory. Fails if it is empty.
+fn read_disk(data_dir: &Path, generation: Option<u32>) -> Result<Export, Exit> {
+    let hint = "--generation selects an earlier generation than the directory's latest";
+    let export = read_stopped_node(data_dir, generation.map(u64::from))
+        .map_err(|error| fail(Exit::Failed, &error.to_string(), None))?;
+    if export.is_empty() {
+        let what = format!("there is no stage or ban to export in {}", export.describe());
+        return Err(fail(Exit::Failed, &what, Some(hint)));
     }
-    Ok(Export::of_stages(revision, stages))
+    Ok(export)
 }
 
-/// Replaces a file in one step, so that a failure keeps the previous export.
-fn replace_file(file: &Path, text: &str) -> io::Result<()> {
-    if file.symlink_metadata().is_ok_and(|existing| !existing.is_file()) {
-        return Err(io::Error::other("--output must be a regular file"));
+/// Fetches the export from a node, and warns of what it lacks. Fails if it is not worth keeping.
+async fn fetch(arguments: &ExportArguments) -> Result<Export, Exit> {
+    let mut service = DeploymentClient::connect(&arguments.call).await?;
+    let export = match service.export(arguments.stale).await? {
+        Some(json) => serde_json::from_slice::<Export>(&json).map_err(|error| {
+            fail(Exit::Failed, &format!("the node has sent an invalid export: {error}"), None)
+        })?,
+        None if arguments.stale => {
+            let hint = "stop the node, and use --data-dir";
+            return Err(fail(Exit::Failed, "this node's release has no --stale", Some(hint)));
+        }
+        None => earlier_nodes::fetch_stages(&mut service).await?,
+    };
+    for omission in &export.omissions {
+        warn(omission);
     }
-    let draft = file.with_extension(format!("{:08x}", u32::from_le_bytes(ids::random())));
-    let mut draft_file =
-        OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
-    let replaced = draft_file
-        .write_all(text.as_bytes())
-        .and_then(|()| draft_file.sync_all())
-        .and_then(|()| fs::rename(&draft, file));
-    if replaced.is_err() {
-        let _ = fs::remove_file(&draft);
+
+    // A scheduled export must not replace the backup with an empty one after a loss of all data,
+    // or with the bans alone after its token has lost the permission `deploy`.
+    let lacks_all_stages = export.stages.is_empty() && !export.omissions.is_empty();
+    if export.is_empty() || lacks_all_stages {
+        let hint =
+            "an export has the deployed APIs for which you have the permission `API/*/deploy`";
+        return Err(fail(Exit::Failed, "there is no stage to export", Some(hint)));
     }
-    replaced
+    Ok(export)
 }

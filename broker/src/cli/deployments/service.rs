@@ -21,6 +21,7 @@ use posthorn_proto::v1::deployment_service_client::DeploymentServiceClient;
 use posthorn_proto::v1::{
     DeployRequest, DeployResponse, DeployedApi, DeployedStage, GetDeploymentRequest,
     ListDeploymentsRequest, ListDeploymentsResponse, RemoveStageRequest, RemoveStageResponse,
+    RestoreBansRequest,
 };
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -67,6 +68,15 @@ impl<'a> DeploymentClient<'a> {
         Ok(DeploymentClient { arguments, access, has_responded: false })
     }
 
+    /// Like [`Self::connect`], but waits up to `--timeout-s` for a node that is still starting.
+    pub async fn connect_once_listening(
+        arguments: &'a CallArguments,
+    ) -> Result<DeploymentClient<'a>, Exit> {
+        let patience = Duration::from_secs(arguments.timeout_s.into());
+        let access = arguments.api.connect_within(patience).await?;
+        Ok(DeploymentClient { arguments, access, has_responded: false })
+    }
+
     /// Lists the deployments of all APIs.
     pub async fn list_all(&mut self) -> Result<ListDeploymentsResponse, Exit> {
         self.list("").await
@@ -93,6 +103,20 @@ impl<'a> DeploymentClient<'a> {
         let Some(stage) = api.stages.iter().find(|stage| stage.name == path.stage).cloned() else {
             return Err(fail(Exit::Usage, &format!("{path} has no deployment"), Some(LIST_STAGES)));
         };
+        Ok((api, stage))
+    }
+
+    /// Like [`Self::stage`], but also fails if the stage's restore has not finished. Its deployment
+    /// may then be an outdated one.
+    pub async fn settled_stage(
+        &mut self,
+        path: &StagePath,
+    ) -> Result<(DeployedApi, DeployedStage), Exit> {
+        let (api, stage) = self.stage(path).await?;
+        if stage.is_restoring {
+            let what = format!("the restore of {path} has not finished");
+            return Err(fail(Exit::Failed, &what, Some("repeat `posthorn apis restore`")));
+        }
         Ok((api, stage))
     }
 
@@ -141,6 +165,48 @@ impl<'a> DeploymentClient<'a> {
             Err(CallError { unknown: Some(unknown), .. }) => {
                 Err(explain_unknown(&unknown, "run the command again to continue the removal"))
             }
+        }
+    }
+
+    /// Returns the JSON of an export, or `None` if the node's release lacks this call.
+    pub async fn export(&mut self, stale: bool) -> Result<Option<Vec<u8>>, Exit> {
+        let request = posthorn_proto::v1::ExportDeploymentsRequest { stale };
+        let response =
+            self.call(&request, |client, request| client.export_deployments(request).boxed()).await;
+        let mut chunks = match response {
+            Ok(chunks) => chunks,
+            Err(error) if error.last.code() == Code::Unimplemented => return Ok(None),
+            Err(error) => {
+                let exit = self.explain(&error.last, None);
+                if reason_of(&error.last).is_some_and(|reason| reason == "NO_QUORUM") {
+                    crate::cli::print::hint("with --stale, the node exports its own data");
+                }
+                return Err(exit);
+            }
+        };
+
+        let mut json = Vec::new();
+        loop {
+            let silence_max = ATTEMPT_MAX.max(Duration::from_secs(self.arguments.timeout_s.into()));
+            match timeout_at(Instant::now() + silence_max, chunks.message()).await {
+                Ok(Ok(Some(response))) => json.extend_from_slice(&response.chunk),
+                Ok(Ok(None)) => return Ok(Some(json)),
+                Ok(Err(status)) => return Err(self.explain(&status, None)),
+                Err(_) => {
+                    return Err(fail(Exit::Unavailable, "the node has stopped sending", None));
+                }
+            }
+        }
+    }
+
+    /// Adds a batch of bans from a backup.
+    pub async fn restore_bans(&mut self, request: &RestoreBansRequest) -> Result<(), Exit> {
+        match self.call(request, |client, request| client.restore_bans(request).boxed()).await {
+            Ok(_) => Ok(()),
+            Err(CallError { unknown: Some(unknown), .. }) => {
+                Err(explain_unknown(&unknown, "run the command again to continue the restore"))
+            }
+            Err(CallError { last, .. }) => Err(self.explain(&last, None)),
         }
     }
 

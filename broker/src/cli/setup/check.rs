@@ -8,6 +8,7 @@ use std::sync::Arc;
 use posthorn_base::old_names;
 use posthorn_config::deployed::Export;
 use posthorn_config::node::cell::{CellSettings, OtherCell};
+use posthorn_config::releases::Release;
 use posthorn_config::{self as config, Config, ConfigError, ConfigErrors};
 use posthorn_runtime::telemetry::check_log;
 use serde_json::{Value, json};
@@ -30,13 +31,19 @@ struct CheckedFile {
     /// The other clusters (*cells*) that this one is linked to, if the file is a node's
     /// configuration with the section `cell`.
     cell: Option<Arc<CellSettings>>,
+    /// The origin and the contents of the file, if it is an export.
+    export: Option<String>,
 }
 
 /// Checks the file at `path`, and prints the result. Warnings and errors go to standard error, also
-/// with `is_json`.
-pub(crate) fn check(path: &Path, is_json: bool) -> Exit {
-    let (CheckedFile { warnings, digest, cell }, errors) = match check_any_kind(path) {
-        Ok(checked) => (checked, ConfigErrors(Vec::new())),
+/// with `is_json`. With an earlier `release`, the file must be valid for that one, too.
+pub(crate) fn check(path: &Path, release: Option<Release>, is_json: bool) -> Exit {
+    let (CheckedFile { warnings, digest, cell, export }, errors) = match check_any_kind(path) {
+        Ok(mut checked) => {
+            let found = release.map(|release| release.check(path)).unwrap_or_default();
+            checked.warnings.extend(found.warnings);
+            (checked, ConfigErrors(found.errors))
+        }
         Err(errors) => (CheckedFile::default(), errors),
     };
 
@@ -57,13 +64,18 @@ pub(crate) fn check(path: &Path, is_json: bool) -> Exit {
             fields["cell"] = cell.id.number().into();
             fields["other_cells"] = other_cells_json(cell);
         }
+        if let Some(export) = export {
+            fields["export"] = export.into();
+        }
         // Earlier releases reported one error, under a key of its own. That key is kept.
         let first_error = errors.0.first().map(ToString::to_string);
         print::json(&old_names::with_check_keys(fields, first_error))
     } else if is_valid {
         let digest = digest.map(|digest| format!("definitions: {digest}\n"));
         let cells = cell.as_deref().map(cells_text).unwrap_or_default();
-        print::line(&format!("{cells}{}{}: valid", digest.unwrap_or_default(), path.display()))
+        let export = export.map(|export| format!("export: {}\n", print::plain(&export)));
+        let details = cells + &digest.unwrap_or_default() + &export.unwrap_or_default();
+        print::line(&format!("{details}{}: valid", path.display()))
     } else {
         Ok(())
     };
@@ -77,22 +89,32 @@ pub(crate) fn check(path: &Path, is_json: bool) -> Exit {
 
 /// Checks a file as an export or an API file if it is one, and otherwise as a node's configuration.
 fn check_any_kind(path: &Path) -> Result<CheckedFile, ConfigErrors> {
-    match check_export(path).or_else(|| config::check_api_file(path)) {
+    if let Some(result) = check_export(path) {
+        return result;
+    }
+    match config::check_api_file(path) {
         Some(result) => result.map(|warnings| CheckedFile { warnings, ..CheckedFile::default() }),
         None => check_node(path).map_err(|errors| errors_as_another_kind(path).unwrap_or(errors)),
     }
 }
 
-/// Checks an export of deployments, and returns its warnings or errors. Returns `None` if the file
-/// is something else.
-fn check_export(path: &Path) -> Option<Result<Vec<ConfigError>, ConfigErrors>> {
+/// Checks an export of deployments, or returns `None` if the file is something else.
+fn check_export(path: &Path) -> Option<Result<CheckedFile, ConfigErrors>> {
     if !path.is_file() {
         return None;
     }
     // An export can exceed the limits of the YAML parser, so read it as JSON. Only if that fails,
     // list its top-level keys with the YAML parser, to see whether it was meant as an export.
     match Export::read(path) {
-        Ok(export) => Some(export.check(path)),
+        Ok(export) => Some(export.check(path).map(|mut warnings| {
+            warnings.extend(export.omissions.iter().map(|omission| ConfigError {
+                file: path.to_owned(),
+                place: None,
+                key: String::new(),
+                rule: print::plain(omission),
+            }));
+            CheckedFile { warnings, export: Some(export.describe()), ..CheckedFile::default() }
+        })),
         Err(errors) => {
             let sections = config::sections_of(path);
             sections.iter().any(|section| section == "posthorn_export").then_some(Err(errors))
@@ -143,6 +165,7 @@ fn check_node(path: &Path) -> Result<CheckedFile, ConfigErrors> {
     // `fallback_cause` has the errors of the skipped API files.
     let is_complete = config.fallback_cause.is_none();
     Ok(CheckedFile {
+        export: None,
         digest: is_complete.then(|| config.definitions.digest.clone()),
         cell: config.cell,
         warnings: config.warnings.into_iter().chain(certificate_warnings).collect(),

@@ -1,7 +1,9 @@
 //! `posthorn deploy`, `rollback` and `apis`, as a team uses them whose token has only the permission `deploy`.
 
+mod exports;
 mod lost_answers;
 mod previews;
+mod restores;
 mod templates;
 
 use std::os::unix::fs::PermissionsExt as _;
@@ -153,7 +155,7 @@ async fn a_restore_adds_the_missing_stages_and_overwrites_none() {
     team.succeed("apis export --output all.json").await;
     let mode = team.folder.path().join("all.json").metadata().unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert_eq!(team.run("check all.json").await.stdout, "all.json: valid\n");
+    assert!(team.run("check all.json").await.stdout.ends_with("\nall.json: valid\n"));
     let export = team.succeed("apis export").await;
     team.write("bad.json", &export.replace("integrations/reply", "integrations/none"));
     assert_eq!(team.run("check bad.json").await.code, 2);

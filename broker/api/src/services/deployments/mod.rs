@@ -7,7 +7,9 @@
 //! operator's setting that allows an API to be deployed.
 
 mod access;
+mod export;
 mod replies;
+mod restore;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,25 +18,31 @@ use std::time::{Duration, Instant};
 use posthorn_api_gateway::address::DEFAULT_STAGE;
 use posthorn_base::clock::epoch_ms;
 use posthorn_base::ids;
+use posthorn_cluster::deployments::restore::PLACEHOLDER_STAGE;
 use posthorn_cluster::deployments::{
     Authorship, Deploy, DeployRejection, DeployRequestId, DocumentSource, Quota,
 };
 use posthorn_config::deployed::Document;
 use posthorn_config::parsing::values::is_name;
 use posthorn_engine::deployments::{DeployError, DeployRequest, Deployer, Revision};
+use posthorn_engine::entry_points::Engine;
 use posthorn_engine::operator::Operator;
 use posthorn_proto::v1::deployment_service_server::DeploymentService;
 use posthorn_proto::v1::{
     self, DeployResponse, GetDeploymentRequest, GetDeploymentResponse, ListDeploymentsRequest,
-    ListDeploymentsResponse, RemoveStageRequest, RemoveStageResponse, deploy_request,
+    ListDeploymentsResponse, RemoveStageRequest, RemoveStageResponse, RestoreBansRequest,
+    RestoreBansResponse, deploy_request,
 };
 use posthorn_types::message::idempotency::IdempotencyKey;
 use tonic::{Request, Response, Status};
 
+use crate::calls::responses::Responses;
 use crate::checks::callers::audit::Audit;
 use crate::checks::grpc_status::{ApiError, BadRequest};
 use crate::checks::inputs::fields::{TIMEOUT_MAX, request_deadline};
+use crate::services::bans;
 use crate::services::deployments::access::DeploymentAccess;
+use crate::services::deployments::export::RunningExports;
 use crate::services::deployments::replies::to_status;
 use crate::services::grpc_service::grpc_service;
 
@@ -44,18 +52,29 @@ const NOTE_BYTES_MAX: usize = 256;
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(500);
 
 /// The implementation of `DeploymentService`.
-pub(crate) struct DeploymentApi(pub(crate) Arc<Operator>);
+pub(crate) struct DeploymentApi {
+    operator: Arc<Operator>,
+    engine: Arc<Engine>,
+    exports: RunningExports,
+}
 
 grpc_service! {
     impl DeploymentService for DeploymentApi {
+        type ExportDeploymentsStream = Responses<v1::ExportDeploymentsResponse>;
         fn deploy(v1::DeployRequest) -> DeployResponse;
         fn get_deployment(GetDeploymentRequest) -> GetDeploymentResponse;
         fn list_deployments(ListDeploymentsRequest) -> ListDeploymentsResponse;
         fn remove_stage(RemoveStageRequest) -> RemoveStageResponse;
+        fn restore_bans(RestoreBansRequest) -> RestoreBansResponse;
+        fn export_deployments(v1::ExportDeploymentsRequest) -> Responses<v1::ExportDeploymentsResponse>;
     }
 }
 
 impl DeploymentApi {
+    pub(crate) fn new(operator: Arc<Operator>, engine: Arc<Engine>) -> DeploymentApi {
+        DeploymentApi { operator, engine, exports: RunningExports::default() }
+    }
+
     async fn deploy(
         &self,
         request: Request<v1::DeployRequest>,
@@ -64,8 +83,18 @@ impl DeploymentApi {
         let audit = Audit::for_grpc(&request, "Deploy")?.with_audience(&target);
         let access = self.access(&request)?;
         let deadline = work_deadline(&request);
-        let (deploy_request, warnings) =
-            self.parse_deploy_request(request.into_inner(), &access).await?;
+        let mut request = request.into_inner();
+        let restored = request.restore.take();
+        if restored.is_some() {
+            access.require_restore()?;
+        }
+        let (mut deploy_request, warnings) = self.parse_deploy_request(request, &access).await?;
+        let restored_documents = match restored {
+            Some(restored) => {
+                restore::add_to(&mut deploy_request, restored, self.deployer()).await?
+            }
+            None => Vec::new(),
+        };
 
         let mut audit = audit.begin();
         let result = self.deployer().deploy(&deploy_request, deadline).await;
@@ -74,7 +103,16 @@ impl DeploymentApi {
         }
         // Audit only an error's reason, because the errors of a document may quote its secrets.
         let _ = audit.end(result.as_ref().map_err(|error| replies::code_and_reason(error).1));
-        Ok(Response::new(replies::to_deploy_response(result.map_err(to_status)?, warnings)))
+        let mut response = replies::to_deploy_response(result.map_err(to_status)?, warnings);
+        if restored_documents.iter().any(Option::is_none) {
+            let api = &deploy_request.api;
+            response.warnings.push(format!("an unreadable deployment of `{api}` is left out"));
+        }
+        if !deploy_request.is_dry_run {
+            response.restored_deployments =
+                self.deployer().numbers_of(&deploy_request.api, &restored_documents);
+        }
+        Ok(Response::new(response))
     }
 
     async fn get_deployment(
@@ -142,7 +180,7 @@ impl DeploymentApi {
         let audit = Audit::for_grpc(&request, "RemoveStage")?
             .with_audience(format_args!("{api_id}/{stage}"));
         self.access(&request)?.require_deploy(&parse_api_id(api_id)?)?;
-        if !is_stage_name(stage) {
+        if !is_stage_name(stage) && stage != PLACEHOLDER_STAGE {
             return Err(invalid("stage: must be the name of a stage"));
         }
         let expected = parse_revision(expected_revision)?;
@@ -154,6 +192,38 @@ impl DeploymentApi {
             audit.end_counted(removed.await, |(closed, _)| *closed);
         let (closed, is_api_removed) = removed.map_err(to_status)?;
         Ok(Response::new(RemoveStageResponse { closed, is_api_removed }))
+    }
+
+    async fn export_deployments(
+        &self,
+        request: Request<v1::ExportDeploymentsRequest>,
+    ) -> Result<Response<Responses<v1::ExportDeploymentsResponse>>, Status> {
+        let access = self.access(&request)?;
+        let permit = self.exports.acquire(access.caller.name())?;
+        let source = if request.get_ref().stale {
+            let source = self.deployer().stale_export_source().await;
+            source.map_err(|error| export::busy(&format!("cannot read the log: {error}")))?
+        } else {
+            self.deployer().export_source().await.map_err(to_status)?
+        };
+        Ok(Response::new(export::stream(source, access, permit)))
+    }
+
+    async fn restore_bans(
+        &self,
+        request: Request<RestoreBansRequest>,
+    ) -> Result<Response<RestoreBansResponse>, Status> {
+        let audit = Audit::for_grpc(&request, "RestoreBans")?
+            .with_audience(format_args!("{} bans", request.get_ref().bans.len()));
+        self.access(&request)?.require_restore()?;
+        let deadline = work_deadline(&request);
+        let decoded = request.into_inner().bans.into_iter().map(bans::decode);
+        let decoded = decoded.collect::<Result<_, _>>()?;
+
+        let audit = audit.begin();
+        let restored = bans::with_deadline(deadline, self.engine.bans.restore(decoded, deadline));
+        audit.end(restored.await).map_err(ApiError::from)?;
+        Ok(Response::new(RestoreBansResponse {}))
     }
 
     /// Authorizes and validates a `Deploy` call, and converts it to the engine's request. Also
@@ -209,6 +279,7 @@ impl DeploymentApi {
             quota: grant
                 .prefix()
                 .map(|prefix| Quota { prefix: prefix.into(), apis_max: grant.apis_max }),
+            is_restoring: false,
         };
         let deploy_request = DeployRequest {
             api,
@@ -217,6 +288,7 @@ impl DeploymentApi {
             is_dry_run: request.dry_run,
             is_forced: request.force,
             is_behind_file: request.behind_file,
+            restore: None,
         };
         Ok((deploy_request, warnings))
     }
@@ -226,7 +298,7 @@ impl DeploymentApi {
     }
 
     fn deployer(&self) -> &Deployer {
-        &self.0.deployer
+        &self.operator.deployer
     }
 }
 
@@ -237,6 +309,7 @@ fn describe_for_audit(request: &v1::DeployRequest) -> String {
         (request.dry_run, " dry_run"),
         (request.force, " force"),
         (request.behind_file, " behind_file"),
+        (request.restore.is_some(), " restore"),
     ] {
         if is_set {
             flags.push_str(name);

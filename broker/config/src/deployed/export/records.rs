@@ -13,11 +13,11 @@ pub struct ExportOrigin {
     /// The setting `cluster.name`. It is empty if a data directory does not record it.
     pub cluster_name: String,
     pub cluster_id: String,
-    /// The name of the cluster's cell, if it has one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cell: Option<String>,
+    /// The setting `cell.id`, or 0 if the cluster is not linked to others.
+    pub cell: u32,
     /// The setting `cluster.generation`.
     pub generation: u64,
+    /// The moment that the export shows. For a stopped node, it is that of its last write.
     pub taken_at_ms: u64,
     /// The index of the last entry of the replicated log that the export includes. Of two exports
     /// with the same `cluster_id`, the one with the higher index is the newer one.

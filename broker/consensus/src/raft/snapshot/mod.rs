@@ -22,6 +22,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use posthorn_cluster::deployments::Deployments;
 use posthorn_cluster::directory::Directory;
 use posthorn_runtime::telemetry::Metrics;
 use tokio::io::AsyncWriteExt as _;
@@ -260,6 +261,13 @@ impl SnapshotFile {
         tokio::task::spawn_blocking(read).await?
     }
 
+    /// Returns the deployments that the file holds. Blocks.
+    pub(crate) fn read_deployments(&self) -> Result<Deployments, SnapshotError> {
+        let (_, directory) = format::read(self.reader())
+            .map_err(|error| SnapshotError::read(&self.shared.path, error))?;
+        Ok(directory.deployments().clone())
+    }
+
     fn reader(&self) -> impl Read {
         BufReader::with_capacity(BUFFER_BYTES, SnapshotCursor { file: self, offset: 0 })
     }
@@ -332,6 +340,21 @@ impl Read for SnapshotCursor<'_> {
         self.offset += read as u64;
         Ok(read)
     }
+}
+
+/// Reads the newest snapshot in a folder, if it has one, and changes nothing there. Blocks.
+pub(crate) fn read_newest(dir: &Path) -> Result<Option<(SnapshotMeta, Directory)>, SnapshotError> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        entries => entries.and_then(Iterator::collect::<io::Result<Vec<_>>>),
+    };
+    let paths = entries.map_err(|error| SnapshotError::io(dir, error))?;
+    let paths = paths.iter().map(fs::DirEntry::path);
+    let Some(path) = paths.filter(|path| has_suffix(path, SUFFIX)).max() else { return Ok(None) };
+
+    let file = File::open(&path).map_err(|error| SnapshotError::io(&path, error))?;
+    let snapshot = format::read(BufReader::with_capacity(BUFFER_BYTES, file));
+    snapshot.map(Some).map_err(|error| SnapshotError::read(&path, error))
 }
 
 /// Creates the folder if necessary, deletes incomplete files, and returns the path of the newest

@@ -4,6 +4,7 @@
 //! ```text
 //! data_dir/
 //!   owner          the node and cluster that the directory belongs to, in plain text
+//!   disagreement   why the node must not start with this directory; see `log_guard`
 //!   lock           locked while a process has the directory open
 //!   log/           sled's files
 //!   journal        the newest entries, until sled has them
@@ -38,6 +39,7 @@ mod engine;
 mod format;
 mod journal;
 mod open;
+pub(crate) mod replay;
 mod sync_marker;
 #[cfg(test)]
 mod tests;
@@ -84,6 +86,13 @@ pub struct LogStore {
 #[derive(Clone)]
 pub struct LogReader {
     shared: Arc<StoreState>,
+}
+
+/// The vote and the extent of the log at one moment.
+pub(crate) struct LogPositions {
+    pub(crate) vote: Option<RaftVote>,
+    pub(crate) committed: Option<LogId>,
+    pub(crate) last: Option<LogId>,
 }
 
 /// The store failed. The process must end, because the state of the disk is unknown.
@@ -148,6 +157,11 @@ impl LogStore {
     /// The node's identity, which belongs to the data directory.
     pub fn identity(&self) -> StoreIdentity {
         self.shared.view.lock().identity
+    }
+
+    pub(crate) fn positions(&self) -> LogPositions {
+        let view = self.shared.view.lock();
+        LogPositions { vote: view.vote, committed: view.committed, last: view.last() }
     }
 
     /// Returns the index up to which the log is on the disk.

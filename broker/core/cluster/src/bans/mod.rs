@@ -14,6 +14,7 @@
 //! * Each API has its own limits, so none can use up the capacity of another.
 
 pub mod agreement;
+mod backup;
 mod check;
 mod journal;
 
@@ -28,6 +29,7 @@ use posthorn_types::network::Network;
 
 pub use self::check::{Banned, ClientIdentity, SKEW_MAX_S, TokenAge};
 pub use self::journal::BanJournal;
+use crate::directory::digests::Hasher;
 
 /// The most bans that one API can have.
 pub const BANS_MAX: usize = 100_000;
@@ -64,6 +66,8 @@ struct ApiBans {
     prefix_lengths: BTreeMap<u8, usize>,
     /// The total size of the bans' texts.
     bytes: usize,
+    /// The wrapping sum of the bans' digests.
+    digest: u64,
 }
 
 /// Identifies a ban: the stage, and the clients that it names there.
@@ -184,6 +188,11 @@ impl Bans {
         api_bans.insert(key, ban);
     }
 
+    /// Returns a hash of all bans, which does not depend on the order in which they were made.
+    pub fn digest(&self) -> u64 {
+        self.by_api.values().map(|api_bans| api_bans.digest).fold(0, u64::wrapping_add)
+    }
+
     pub fn journal(&self) -> &BanJournal {
         &self.journal
     }
@@ -214,6 +223,11 @@ impl Bans {
         stages
     }
 
+    /// Returns the number of stored bans, including those that have ended.
+    pub fn count(&self) -> usize {
+        self.by_api.values().map(|api_bans| api_bans.by_key.len()).sum()
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = (&BanKey, &Ban)> {
         self.by_api.values().flat_map(|api_bans| &api_bans.by_key)
     }
@@ -230,6 +244,7 @@ impl ApiBans {
 
     fn insert(&mut self, key: BanKey, ban: Ban) {
         self.bytes += ban_bytes(&key, &ban);
+        self.digest = self.digest.wrapping_add(ban_digest(&key, &ban));
         if let BanSubject::Network(network) = key.subject {
             *self.prefix_lengths.entry(network.prefix_length()).or_default() += 1;
         }
@@ -241,6 +256,7 @@ impl ApiBans {
     fn remove(&mut self, key: &BanKey) -> Option<Ban> {
         let ban = self.by_key.remove(key)?;
         self.bytes -= ban_bytes(key, &ban);
+        self.digest = self.digest.wrapping_sub(ban_digest(key, &ban));
         self.by_end.remove(&(ban.until_s, key.clone()));
         if let BanSubject::Network(network) = key.subject {
             self.prefix_lengths.entry(network.prefix_length()).and_modify(|count| *count -= 1);
@@ -338,6 +354,14 @@ fn ban_bytes(key: &BanKey, ban: &Ban) -> usize {
         BanSubject::Network(_) => 0,
     };
     key.stage.len() + subject + ban.made_by.len() + ban.note.len()
+}
+
+/// Hashes the fields that decide whom a ban keeps out. All releases must compute the same value.
+fn ban_digest(key: &BanKey, ban: &Ban) -> u64 {
+    let mut hasher = Hasher::new();
+    hasher.text(&key.api).text(&key.stage).text(&key.subject.to_string());
+    hasher.number(ban.until_s).number(ban.issued_before_s);
+    hasher.finish()
 }
 
 #[cfg(test)]

@@ -54,11 +54,11 @@ impl GrantArguments {
         permissions.join(", ")
     }
 
-    /// Returns the entries of the operator's `permissions`. They include `deploy`, because the
-    /// operator must be able to roll back.
+    /// Returns the entries of the operator's `permissions`. They include `deploy` for all APIs,
+    /// because the operator must be able to roll back, and to back up teams that are added later.
     pub(super) fn operator_permissions(&self) -> String {
-        let deploy = self.apis.as_ref().map(|apis| format!(", \"{apis}/*/deploy\""));
-        format!("\"*/*/admin\", \"*/*/*\"{}", deploy.unwrap_or_default())
+        let deploy = if self.apis.is_some() { ", \"*/*/deploy\"" } else { "" };
+        format!("\"*/*/admin\", \"*/*/*\"{deploy}")
     }
 
     /// Returns the line for the team's token in the list of secret files.

@@ -1,0 +1,94 @@
+//! Takes an *export* (a backup of deployed APIs and bans) from a node's data directory.
+//!
+//! Each *generation* of a cluster has its own log. That of generation 0 is in the data directory
+//! itself, and the others are in its folders `generation-N`.
+
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+use std::{env, fs, io};
+
+use posthorn_base::clock::epoch_ms;
+use posthorn_config::deployed::{Export, ExportOrigin};
+use posthorn_consensus::{SalvageError, salvage_folder};
+
+use super::{ExportSource, cluster_id_text};
+
+const GENERATION_PREFIX: &str = "generation-";
+/// A folder in memory, which a container can write even if its root file system is read-only.
+const SHARED_MEMORY: &str = "/dev/shm";
+
+/// Why a data directory cannot be exported.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read {}: {cause}", folder.display())]
+pub struct DiskExportError {
+    pub folder: PathBuf,
+    pub cause: SalvageError,
+}
+
+/// Exports a stopped node's data directory, and writes nothing to it. The default for `generation`
+/// is the latest one. Blocks.
+pub fn read_stopped_node(
+    data_dir: &Path,
+    generation: Option<u64>,
+) -> Result<Export, DiskExportError> {
+    let latest = latest_generation(data_dir)
+        .map_err(|error| DiskExportError { folder: data_dir.to_owned(), cause: error.into() })?;
+    let folder = folder_of(data_dir, generation.unwrap_or(latest));
+    read_folder(&folder, &[env::temp_dir(), SHARED_MEMORY.into()])
+}
+
+/// Exports one generation from a data directory, in which a node may be running a later one. If no
+/// other folder can take a temporary copy of the log, the data directory does. Blocks.
+pub fn read_data_dir(data_dir: &Path, generation: u64) -> Result<Export, DiskExportError> {
+    let temporary_parents = [env::temp_dir(), SHARED_MEMORY.into(), data_dir.to_owned()];
+    read_folder(&folder_of(data_dir, generation), &temporary_parents)
+}
+
+/// Exports the folder of one generation.
+fn read_folder(folder: &Path, temporary_parents: &[PathBuf]) -> Result<Export, DiskExportError> {
+    let failed = |cause| DiskExportError { folder: folder.to_owned(), cause };
+    let salvaged = salvage_folder(folder, temporary_parents).map_err(failed)?;
+
+    // The file `owner` has the text `node 0 of cluster chat`. Only linked clusters have `cell`.
+    let owner = fs::read_to_string(folder.join("owner")).unwrap_or_default();
+    let cluster_name = owner.trim_end().split_once(" of cluster ").map_or("", |(_, name)| name);
+    let cell = fs::read_to_string(folder.join("cell")).unwrap_or_default();
+    let origin = ExportOrigin {
+        cluster_name: cluster_name.to_owned(),
+        cluster_id: cluster_id_text(salvaged.cluster_id),
+        cell: cell.trim_end().parse().unwrap_or(0),
+        generation: generation_of(folder).unwrap_or(0),
+        taken_at_ms: last_write_ms(folder).unwrap_or_else(epoch_ms),
+        log_index: salvaged.log_index,
+    };
+    let source = ExportSource::new(origin, &salvaged.directory);
+    source
+        .to_export(serde_json::from_str, |_| true)
+        .map_err(|error| failed(io::Error::from(error).into()))
+}
+
+fn latest_generation(data_dir: &Path) -> io::Result<u64> {
+    let mut latest = 0;
+    for entry in fs::read_dir(data_dir)? {
+        latest = latest.max(generation_of(&entry?.path()).unwrap_or(0));
+    }
+    Ok(latest)
+}
+
+fn folder_of(data_dir: &Path, generation: u64) -> PathBuf {
+    match generation {
+        0 => data_dir.to_owned(),
+        generation => data_dir.join(format!("{GENERATION_PREFIX}{generation}")),
+    }
+}
+
+/// Returns the number in the name of a folder `generation-N`.
+fn generation_of(folder: &Path) -> Option<u64> {
+    folder.file_name()?.to_str()?.strip_prefix(GENERATION_PREFIX)?.parse().ok()
+}
+
+/// Returns when the node last added to its log, which is the moment that the export shows.
+fn last_write_ms(folder: &Path) -> Option<u64> {
+    let modified = folder.join("journal").metadata().ok()?.modified().ok()?;
+    modified.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()
+}

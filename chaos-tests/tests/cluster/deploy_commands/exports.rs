@@ -1,0 +1,188 @@
+//! `posthorn apis export` and the automatic export: every source gives the same, complete backup.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use posthorn_auth::hash::Sha256;
+use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::commands::run;
+use posthorn_chaos::eventually;
+use serde_json::{Value, json};
+
+use super::{GRANTS, TOKEN, Team, chat};
+
+const BLOCK: &str = "bans block --api-id chat --stage prod";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_sources_have_the_last_acknowledged_changes() {
+    // A snapshot has the first changes, and only the log has the last.
+    let cluster = Cluster::of(3).steady().cluster_keys("  snapshot_entries: 10\n");
+    let mut cluster = cluster.settings(settings()).start().await;
+    let team = Team::at(&cluster);
+    for number in 1..=12 {
+        team.write("api.yaml", &chat(&format!("reply {number}")));
+        team.succeed(&format!("deploy api.yaml --stage prod --note n{number}")).await;
+        let saved = read(&cluster.data_dir(number % 3).join("deployments.json"));
+        assert_eq!(saved["stages"][0]["deployment"], number);
+    }
+    team.succeed("rollback chat/prod --to 2 --note back").await;
+    team.succeed(&format!("{BLOCK} --user lifted")).await;
+    team.succeed(&format!("{BLOCK} --address 192.0.2.0/24 --note spam")).await;
+    let file = cluster.data_dir(0).join("deployments.json");
+    let await_bans = |count| {
+        let file = &file;
+        eventually("the file has the bans", move || async move {
+            let saved = read(file);
+            (saved["bans"].as_array()?.len() == count).then_some(saved)
+        })
+    };
+    await_bans(2).await;
+    team.succeed("bans lift --api-id chat --stage prod --user lifted").await;
+    let automatic = await_bans(1).await;
+    assert_eq!(contents(automatic), contents(export(&team, "").await));
+    team.succeed(&format!("{BLOCK} --user last")).await;
+
+    let complete = export(&team, "").await;
+    let api = &complete["apis"][0];
+    assert_eq!(api["deployments"].as_array().unwrap().len(), 12);
+    assert_eq!(api["deployments"][0]["author"], "team");
+    assert_eq!(api["precedence"], json!({ "is_behind_file": false, "first_stages": ["prod"] }));
+    let history = &api["stages"][0]["history"];
+    assert_eq!([&history[0]["deployment"], &history[1]["deployment"]], [2, 12]);
+    assert_eq!(complete["stages"][0]["note"], "back");
+    let bans = &complete["bans"];
+    assert_eq!([&bans[0]["subject"], &bans[1]["subject"]], ["last", "192.0.2.0/24"]);
+    let complete = contents(complete);
+
+    let data_dir = cluster.data_dir(0);
+    let from_disk = format!("--data-dir {}", data_dir.display());
+    team.fail(&format!("apis export {from_disk}"), 1, "its node is running").await;
+    for node in 0..3 {
+        cluster.take(node).kill().await;
+    }
+    let before = files_in(&data_dir);
+    assert!(before.keys().any(|file| file.extension().is_some_and(|end| end == "snapshot")));
+    assert_eq!(contents(export(&team, &from_disk).await), complete);
+    assert!(files_in(&data_dir) == before, "the data directory has changed");
+    team.fail(&format!("apis export {from_disk} --generation 1"), 1, "no data of a cluster").await;
+
+    // The restarted survivor never hears from a leader what is committed.
+    cluster.spawn(0).await;
+    let team = Team::at(&cluster);
+    assert_eq!(contents(export(&team, "--stale").await), complete);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_has_only_what_its_caller_may_read_and_says_so() {
+    let cluster = Cluster::of(1).steady().settings(settings()).start().await;
+    let team = Team::at(&cluster);
+    team.write("api.yaml", &(chat("one") + "  shop:\n    stages: { prod: {} }\n"));
+    team.succeed("deploy api.yaml --stage prod").await;
+    team.succeed(&format!("{BLOCK} --user ann")).await;
+    team.succeed("bans block --api-id shop --stage prod --user ben").await;
+
+    for command in [&["apis", "export"][..], &["apis", "export", "--stale"]] {
+        let pipeline = run(&team.api, "pipeline", command).await;
+        assert_eq!(pipeline.code, 0, "{pipeline:?}");
+        assert!(pipeline.stderr.contains("bans are left out"), "{pipeline:?}");
+        let export: Value = pipeline.stdout.parse().unwrap();
+        assert_eq!(export["stages"].as_array().unwrap().len(), 2);
+        assert_eq!(export.get("bans"), None);
+
+        let shop = run(&team.api, "shop", command).await;
+        assert_eq!(shop.code, 0, "{shop:?}");
+        assert!(shop.stderr.contains("other APIs are left out"), "{shop:?}");
+        assert!(shop.stdout.contains("\"ben\""), "{shop:?}");
+        for hidden in ["\"ann\"", "\"api_id\": \"chat\"", "integrations/reply"] {
+            assert!(!shop.stdout.contains(hidden), "{shop:?}");
+        }
+        assert!(!shop.stderr.contains("chat"), "{shop:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_backup_of_a_lost_cluster_is_kept_beside_that_of_its_successor() {
+    let start = || Cluster::of(1).steady().settings(settings()).start();
+    let (lost, successor) = tokio::join!(start(), start());
+    let mut team = Team::at(&lost);
+    team.write("api.yaml", &chat("one"));
+    team.succeed("deploy api.yaml --stage prod").await;
+    team.succeed("apis export --output backup.json").await;
+    let file = team.folder.path().join("backup.json");
+    let backup = read(&file);
+
+    // The successor has only a ban, for an API from its files.
+    team.api = successor.node(0).at("api").to_string();
+    team.succeed("bans block --api-id dev --stage dev --user ann").await;
+    for _ in 0..2 {
+        let printed = team.succeed("apis export --output backup.json").await;
+        assert_eq!(printed, "exported 0 stages and 1 ban to backup.json\n");
+    }
+    let kept = format!("backup.json.{}", backup["origin"]["cluster_id"].as_str().unwrap());
+    assert_eq!(read(&team.folder.path().join(&kept)), backup);
+    assert_eq!(fs::read_dir(&team.folder).unwrap().count(), 3);
+
+    let checked = team.run(&format!("check {kept}")).await.stdout;
+    assert!(checked.contains(", generation 0, log index "), "{checked}");
+    assert!(checked.contains("Z: 1 stage, 1 deployment, 0 bans"), "{checked}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_may_exceed_the_size_of_a_grpc_message() {
+    let cluster = Cluster::of(1).steady().settings(settings()).start().await;
+    let team = Team::at(&cluster);
+    let reply = "x".repeat(240_000);
+    let stages = ["a", "b", "c", "d", "e", "f", "g", "h", "dev"];
+    let document = chat(&reply).replace("dev:", &format!("{}:", stages.join(": {}, ")));
+    let options = format!("--stage prod --stage {}", stages.join(" --stage "));
+    for api in ["chat", "shop"] {
+        team.write("api.yaml", &document.replace("chat:", &format!("{api}:")));
+        team.succeed(&format!("deploy api.yaml {options}")).await;
+    }
+    let text = team.succeed("apis export --json").await;
+    assert!(text.len() > 4 * 1024 * 1024);
+    assert_eq!(text.parse::<Value>().unwrap()["stages"].as_array().unwrap().len(), 20);
+}
+
+/// The principal `team` may read everything. The tokens of the others are their names.
+fn settings() -> String {
+    let [team, pipeline, shop] =
+        [TOKEN, "pipeline", "shop"].map(|token| Sha256::digest(token.as_bytes()));
+    format!(
+        "principals:
+  team: {{ permissions: ['*/*/deploy', '*/*/*'], token_sha256: ['{team}'] }}
+  pipeline: {{ permissions: ['*/*/deploy'], token_sha256: ['{pipeline}'] }}
+  shop: {{ permissions: ['shop/*/deploy', 'shop/*/list'], token_sha256: ['{shop}'] }}
+{GRANTS}"
+    )
+}
+
+async fn export(team: &Team, options: &str) -> Value {
+    team.succeed(format!("apis export {options}").trim_end()).await.parse().unwrap()
+}
+
+fn read(file: &Path) -> Value {
+    fs::read_to_string(file).unwrap().parse().unwrap()
+}
+
+/// Returns an export without the fields that change with time.
+fn contents(mut export: Value) -> Value {
+    for field in ["taken_at_ms", "log_index"] {
+        assert!(export["origin"][field].take().as_u64() > Some(0), "{field}");
+    }
+    export
+}
+
+fn files_in(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(files_in(&path));
+        } else {
+            files.insert(path.clone(), fs::read(path).unwrap());
+        }
+    }
+    files
+}
