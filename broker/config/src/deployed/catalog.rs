@@ -55,6 +55,8 @@ pub struct StoredStage {
     pub digest: Arc<str>,
     /// Whether the removal of the stage has begun.
     pub is_closing: bool,
+    /// Whether a restore is replaying the stage's history, so that the document may be outdated.
+    pub is_restoring: bool,
     /// Whether the stage had its name before any stage in the files had it, or has replaced a stage
     /// of that name in the file of its own API.
     pub is_first: bool,
@@ -276,6 +278,11 @@ impl CatalogStage {
             last_read_secrets: BTreeMap::new(),
             last_valid_secrets: old.map(|old| old.last_valid_secrets.clone()).unwrap_or_default(),
         };
+        if stage.stored.is_restoring {
+            let error =
+                "its restore has not finished: if no `posthorn apis restore` is running, repeat it";
+            return CatalogStage { error: Some(error.to_owned()), ..stage };
+        }
         let Some(document) = document else { return stage };
         stage.spans_cells = document.api()["stages"][&*name]["cells"] == "all";
         stage.short_hub_claim = ShortHubClaim::for_stage(document.api(), &name);
@@ -331,6 +338,7 @@ impl CatalogStage {
     /// Whether compiling the stage again would give the same result.
     fn is_current(&self, stored: &StoredStage, config: &Config) -> bool {
         self.stored.text == stored.text
+            && self.stored.is_restoring == stored.is_restoring
             && self.grant.as_ref() == config.grants.of(&stored.api)
             && self.aws == config.aws
             && !self.have_secrets_changed()

@@ -76,6 +76,7 @@ impl Wire for Deploy {
             authorship: Some(self.authorship.to_message()),
             prefix: self.quota.as_ref().map(|quota| quota.prefix.to_string()),
             apis_max: self.quota.as_ref().map_or(0, |quota| quota.apis_max),
+            is_restoring: self.is_restoring,
         }
     }
 
@@ -91,6 +92,7 @@ impl Wire for Deploy {
             stages: message.stages.into_iter().map(Arc::from).collect(),
             authorship: required::<Self, _>("authorship", message.authorship)?,
             quota: message.prefix.map(|prefix| Quota { prefix: prefix.into(), apis_max }),
+            is_restoring: message.is_restoring,
         })
     }
 }
@@ -138,7 +140,11 @@ impl Wire for DeployedStage {
                 deployment: *deployment,
                 authorship: Some(authorship.to_message()),
             });
-        proto::StoredStage { history: history.collect(), closing_since: self.closing_since }
+        proto::StoredStage {
+            history: history.collect(),
+            closing_since: self.closing_since,
+            is_restoring: self.is_restoring,
+        }
     }
 
     fn from_message(message: Self::Message) -> Result<DeployedStage, WireError> {
@@ -146,7 +152,11 @@ impl Wire for DeployedStage {
         for proto::StoredStageChange { deployment, authorship } in message.history {
             history.push((deployment, required::<Self, _>("authorship", authorship)?));
         }
-        Ok(DeployedStage { history, closing_since: message.closing_since })
+        Ok(DeployedStage {
+            history,
+            closing_since: message.closing_since,
+            is_restoring: message.is_restoring,
+        })
     }
 }
 

@@ -10,6 +10,7 @@
 //! this node must ask the others to close them: see `version_5`.
 
 mod other_cells;
+mod restore;
 mod version_5;
 
 use std::sync::Arc;

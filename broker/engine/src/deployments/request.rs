@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use posthorn_cluster::deployments::restore::StageRestore;
 use posthorn_cluster::deployments::{Deploy, DeployRejection, Deployments, StoredDocument};
 use posthorn_config::Config;
 use posthorn_config::deployed::deployed_names::FileConflict;
@@ -28,6 +29,8 @@ pub struct DeployRequest {
     pub is_forced: bool,
     /// Whether to deploy even if a configuration file hides the deployment.
     pub is_behind_file: bool,
+    /// The stage's past and precedence, if the request restores it from a backup.
+    pub restore: Option<StageRestore>,
 }
 
 /// The result of a deployment.
@@ -75,6 +78,12 @@ pub enum DeployError {
 }
 
 impl DeployRequest {
+    /// Whether this restores an API that owned its ID, and so takes the ID back from a file.
+    pub(super) fn reclaims_id(&self) -> bool {
+        let precedence = self.restore.as_ref().and_then(|restore| restore.precedence.as_ref());
+        precedence.is_some_and(|precedence| !precedence.is_behind_file)
+    }
+
     /// Compares the deployed API with what the document `new` would make of it. Returns the
     /// differences, with warnings and the reasons why the change needs `force`. This blocks the
     /// thread.
@@ -93,11 +102,21 @@ impl DeployRequest {
         let current_stages =
             deployments.apis.get(id).into_iter().flat_map(|api| api.current_deployments());
         let before: BTreeMap<_, _> = current_stages
+            .filter(|(_, stage, _)| !stage.is_restoring)
             .filter_map(|(name, _, deployment)| stage_definition(name, &deployment.document))
             .collect();
         let mut after = before.clone();
         after.extend(self.deploy.stages.iter().filter_map(|name| stage_definition(name, new)));
         let mut review = Review::of(id, &before, &after);
+
+        if self.reclaims_id() {
+            if config.has_file_for(id) {
+                review.warnings.push(format!(
+                    "a file defines `{id}`, too, but the restored API had that ID first"
+                ));
+            }
+            return review;
+        }
 
         // A configuration file defines the same API. Its clients will move to the deployed stages
         // once the file is removed, so compare those with the file too.

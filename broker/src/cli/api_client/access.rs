@@ -1,11 +1,14 @@
 //! How commands call a node's API: address, TLS, credentials, and the exit code for each error.
 
+use std::error::Error;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use posthorn_base::text_file;
 use posthorn_runtime::tls::{BackendTls, PEM_BYTES_MAX, read_chain};
 use rustls::RootCertStore;
+use tokio::time::{Instant, sleep};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Status};
@@ -21,6 +24,7 @@ const USE_API_PORT: &str = "set --api to the node's `api.listen`, which has port
 const CHECK_API: &str =
     "check that --api is a node's `api.listen`, and that a proxy before it supports gRPC";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(clap::Args)]
 pub(crate) struct ApiArguments {
@@ -51,15 +55,37 @@ pub(crate) struct ApiAccess {
 impl ApiArguments {
     /// Connects to the node. On failure, prints the reason.
     pub(crate) async fn connect(&self) -> Result<ApiAccess, Exit> {
+        self.connect_within(Duration::ZERO).await
+    }
+
+    /// Like [`Self::connect`], but waits up to `patience` while nothing listens at the address.
+    pub(crate) async fn connect_within(&self, patience: Duration) -> Result<ApiAccess, Exit> {
         let usage_error = |error: String| {
             print::failure(&error, None);
             Exit::Usage
         };
         let authorization = authorization(self.token_file.as_deref()).map_err(usage_error)?;
         let endpoint = self.endpoint().map_err(usage_error)?;
-        let channel =
-            endpoint.connect().await.map_err(|error| self.report_connect_error(&error))?;
-        Ok(ApiAccess { channel, authorization })
+        let deadline = Instant::now() + patience;
+        let mut has_warned = false;
+        loop {
+            let error = match endpoint.connect().await {
+                Ok(channel) => return Ok(ApiAccess { channel, authorization }),
+                Err(error) => error,
+            };
+            if !is_refused(&error) || Instant::now() + CONNECT_PAUSE >= deadline {
+                return Err(self.report_connect_error(&error));
+            }
+            if !has_warned {
+                has_warned = true;
+                print::warning(&format!("nothing listens at {} yet; trying again", self.api));
+            }
+            sleep(CONNECT_PAUSE).await;
+        }
+    }
+
+    pub(crate) fn token_file(&self) -> Option<&Path> {
+        self.token_file.as_deref()
     }
 
     /// Makes the next call open a new connection, which a load balancer may give to another node.
@@ -81,7 +107,7 @@ impl ApiArguments {
             return exit;
         }
 
-        let cause = std::error::Error::source(error).map(ToString::to_string);
+        let cause = error.source().map(ToString::to_string);
         let cause = cause.unwrap_or(error.to_string());
         let problem = format!("cannot reach {}: {cause}", self.api);
         print::failure(&problem, Some(advice::for_unreachable_api(self.ca_file.is_some())));
@@ -197,6 +223,13 @@ impl ApiAccess {
         }
         request
     }
+}
+
+/// Whether the connection has failed because nothing listens at the address.
+fn is_refused(error: &tonic::transport::Error) -> bool {
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    let mut io_errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
+    io_errors.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Reads the token from the file or the environment, and returns its `authorization` header.

@@ -98,11 +98,14 @@ impl<'a> CheckedChange<'a> {
         }
     }
 
-    /// Deploys the change, unless the command is a dry run. Prints the result.
-    pub async fn apply(mut self, service: &mut DeploymentClient<'_>) -> Result<(), Exit> {
+    /// Deploys the change, unless the command is a dry run. Prints and returns the result.
+    pub async fn apply(
+        mut self,
+        service: &mut DeploymentClient<'_>,
+    ) -> Result<DeployResponse, Exit> {
         if self.arguments.dry_run {
             self.print_result(&self.preview);
-            return Ok(());
+            return Ok(self.preview);
         }
 
         self.request.dry_run = false;
@@ -121,7 +124,7 @@ impl<'a> CheckedChange<'a> {
             warn("--note is not recorded, because nothing has changed");
         }
         self.print_result(&response);
-        Ok(())
+        Ok(response)
     }
 
     fn print_result(&self, result: &DeployResponse) {

@@ -23,7 +23,7 @@ pub(super) async fn deploy(arguments: &DeployArguments) -> Result<(), Exit> {
     let DeployArguments { file, promote, stages, change, call } = arguments;
     if let Some(source) = promote {
         let mut service = DeploymentClient::connect(call).await?;
-        let (api, stage) = service.stage(source).await?;
+        let (api, stage) = service.settled_stage(source).await?;
         return move_stages(&mut service, change, api, stage.deployment, stages).await;
     }
 
@@ -47,7 +47,7 @@ pub(super) async fn deploy(arguments: &DeployArguments) -> Result<(), Exit> {
 pub(super) async fn rollback(arguments: &RollbackArguments) -> Result<(), Exit> {
     let RollbackArguments { stage_path, to, change, call } = arguments;
     let mut service = DeploymentClient::connect(call).await?;
-    let (api, stage) = service.stage(stage_path).await?;
+    let (api, stage) = service.settled_stage(stage_path).await?;
     let deployment = to.unwrap_or(stage.previous_deployment);
     // Deployment numbers start at 1, so 0 means none.
     if deployment == 0 {
@@ -71,7 +71,8 @@ async fn move_stages(
     request.expected_revision = api.revision;
     let change = CheckedChange::check(service, arguments, request, None).await?;
     change.print_differences();
-    change.apply(service).await
+    change.apply(service).await?;
+    Ok(())
 }
 
 /// Reads an API file, and builds a request for each of its APIs. An API is deployed to those of the

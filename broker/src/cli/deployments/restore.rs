@@ -1,48 +1,61 @@
-//! `posthorn apis restore`: deploys the APIs of an *export*, which is a backup.
+//! `posthorn apis restore`: restores the bans and the deployed APIs of an *export*, which is a
+//! backup.
 //!
-//! A *deployment* is one uploaded version of an API, and its *document* is the API's definition.
-//! Each *stage* (an instance of the API, such as `prod`) serves one deployment. A *revision*
-//! identifies the state of an API's deployments, and changes with each change.
+//! The bans come first, so that no restored stage admits a banned client. A restore is *complete*
+//! if it includes the bans, the earlier deployments and the precedence over files. That needs the
+//! permission `admin`. Otherwise it is an ordinary deployment of each stage's current definition.
 
-use std::slice;
+mod bans;
+mod source;
+mod stages;
 
-use posthorn_config::deployed::{Document, Export, ExportedStage};
-use posthorn_proto::v1::deploy_request::Source;
+use posthorn_config::deployed::Export;
+use posthorn_proto::v1::ListDeploymentsResponse;
 
+use self::stages::StageRestorer;
 use super::arguments::{ChangeArguments, RestoreArguments};
-use super::change::CheckedChange;
 use super::service::DeploymentClient;
-use super::{fail, invalid_file, report, warn};
+use super::{fail, report, warn};
 use crate::cli::Exit;
+use crate::cli::print::{self, plural};
 
-/// Deploys the stages of an export that the cluster lacks. Continues after a stage has failed,
+/// Adds the bans and the stages of an export that the cluster lacks. Continues after one has failed,
 /// unless the cluster is unavailable or the outcome is unknown.
 pub(super) async fn restore(arguments: &RestoreArguments) -> Result<(), Exit> {
-    let file = &arguments.file;
-    let mut export = Export::read(file).map_err(|errors| {
-        // Check whether the user has passed an API file instead. A pipe cannot be read a second
-        // time.
-        if file.is_file() && Document::all_in(file).is_ok() {
-            let message = format!("{}: is not an export, but an API's file", file.display());
-            return fail(Exit::Usage, &message, Some("use `posthorn deploy`"));
-        }
-        invalid_file(&errors)
-    })?;
-    if export.stages.is_empty() {
+    let RestoreArguments { file, change, call } = arguments;
+    // Read a file first, so that a mistake is reported without waiting for the cluster.
+    let from_file = if file.is_dir() { None } else { Some(source::read_file(arguments)?) };
+    let mut service = DeploymentClient::connect_once_listening(call).await?;
+    // A wrong token fails here, instead of once for each stage.
+    let cluster = service.list_all().await?;
+    let mut export = match from_file {
+        Some(export) => export,
+        None => source::read_previous_generation(file, &cluster).await?,
+    };
+
+    inform(change, &format!("restoring the export of {}", export.describe()));
+    source::warn_of_origin(&export, &cluster);
+    if export.is_empty() {
         warn(&format!("{} has no stage to restore", file.display()));
     }
-
-    // Restore in the old order, so that the new deployment numbers keep it.
-    export.stages.sort_by_key(|stage| stage.deployment);
-    let mut service = DeploymentClient::connect(&arguments.call).await?;
-    // A wrong token fails here, instead of once for each stage.
-    service.list_all().await?;
-
+    let is_complete = cluster.may_restore == Some(true);
     let mut failed = Vec::new();
+    if is_complete {
+        failed = bans::restore(&mut service, change, &export.bans).await?;
+    } else {
+        warn_of_omissions(&export, &cluster);
+    }
+
+    // Restore in the old order, so that any new deployment numbers keep it.
+    export.stages.sort_by_key(|stage| stage.deployment);
+    let mut restorer = StageRestorer::new(service, change, &export, is_complete);
     for stage in &export.stages {
-        match restore_stage(&mut service, &arguments.change, &export, stage).await {
+        match restorer.restore(stage).await {
             Ok(()) => (),
-            Err(exit @ (Exit::Unavailable | Exit::Unknown)) => return Err(exit),
+            Err(exit @ (Exit::Unavailable | Exit::Unknown)) => {
+                print::hint("the restore is not finished: run the command again");
+                return Err(exit);
+            }
             // One team's stage must not keep the others down.
             Err(_) => failed.push(format!("{}/{}", stage.api_id, stage.stage)),
         }
@@ -55,46 +68,30 @@ pub(super) async fn restore(arguments: &RestoreArguments) -> Result<(), Exit> {
     Err(fail(Exit::Failed, &message, Some("correct the errors above, and run the command again")))
 }
 
-/// Deploys one exported stage, unless the cluster already has a stage of that name.
-async fn restore_stage(
-    service: &mut DeploymentClient<'_>,
-    arguments: &ChangeArguments,
-    export: &Export,
-    exported: &ExportedStage,
-) -> Result<(), Exit> {
-    let ExportedStage { api_id, stage, note, document, .. } = exported;
-    let mut listed = service.list(api_id).await?;
-    // The list has at most this one API.
-    let api = listed.apis.pop().unwrap_or_default();
-    if let Some(existing) = api.stages.iter().find(|existing| existing.name == *stage) {
-        if existing.is_closing {
-            let what = format!("{api_id}/{stage} is being removed");
-            return Err(fail(Exit::Failed, &what, Some("finish that with `posthorn apis remove`")));
-        }
-        let current = service.document(api_id, existing.deployment).await?;
-        if Document::to_stored_tree(api_id, current) != *document {
-            warn(&format!("{api_id}/{stage} is kept, although it differs from the export"));
-        } else if !arguments.json {
-            report(&format!("{api_id}/{stage} already has this document"));
-        }
-        return Ok(());
+/// Warns about the parts of the export that an incomplete restore leaves out.
+fn warn_of_omissions(export: &Export, cluster: &ListDeploymentsResponse) {
+    let mut parts = Vec::new();
+    if !export.bans.is_empty() {
+        parts.push(plural(export.bans.len() as u64, "ban"));
     }
-
-    let source = Source::Document(document.to_string());
-    let mut request = arguments.request(api_id, source, slice::from_ref(stage));
-    request.note.clone_from(arguments.note.as_ref().unwrap_or(note));
-    request.expected_revision =
-        if api.stages.is_empty() { listed.absent_revision } else { api.revision };
-    // If an API has only one stage, Web PubSub's clients can reach it at a short URL. Adding a
-    // second stage can remove that URL, which needs `force`. If all existing stages are from the
-    // export, nothing is lost, because the exported API did not have that URL either.
-    let is_exported = |name: &str| {
-        export.stages.iter().any(|other| other.api_id == *api_id && other.stage == name)
+    if !export.apis.is_empty() {
+        parts.push("the earlier deployments and the precedence over files".to_owned());
+    }
+    if parts.is_empty() {
+        return;
+    }
+    let cause = match cluster.may_restore {
+        Some(_) => "that needs the permission `admin` besides `deploy`",
+        None => "the node has an earlier release",
     };
-    let has_only_exported_stages =
-        !api.stages.is_empty() && api.stages.iter().all(|existing| is_exported(&existing.name));
-    // With `--behind-file`, `force` would also override the check for a conflicting configuration
-    // file.
-    request.force |= !arguments.behind_file && has_only_exported_stages;
-    CheckedChange::check(service, arguments, request, None).await?.apply(service).await
+    warn(&format!("the restore leaves out {}, because {cause}", parts.join(", ")));
+}
+
+/// Prints a line of progress. With `--json`, standard output has only the changes of stages.
+fn inform(arguments: &ChangeArguments, line: &str) {
+    if arguments.json {
+        print::hint(&print::plain(line));
+    } else {
+        report(line);
+    }
 }

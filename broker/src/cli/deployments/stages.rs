@@ -35,7 +35,7 @@ pub(super) async fn list(arguments: &ListArguments) -> Result<(), Exit> {
 /// Prints the API definition that a stage serves.
 pub(super) async fn get(arguments: &GetArguments) -> Result<(), Exit> {
     let mut service = DeploymentClient::connect(&arguments.call).await?;
-    let (api, stage) = service.stage(&arguments.stage_path).await?;
+    let (api, stage) = service.settled_stage(&arguments.stage_path).await?;
     let document = service.document(&api.api_id, stage.deployment).await?;
     if arguments.json {
         return print::json(&document);
@@ -132,10 +132,12 @@ fn json_of(api: &DeployedApi, stage: &DeployedStage) -> Value {
     })
 }
 
-/// Returns `closing` while the stage is being removed, `hidden` if the node serves an API file with
-/// the same ID instead, and otherwise `current`.
+/// Returns `restoring` or `closing` while the stage is being restored or removed, `hidden` if the
+/// node serves an API file with the same ID instead, and otherwise `current`.
 fn state_of(api: &DeployedApi, stage: &DeployedStage) -> &'static str {
-    if stage.is_closing {
+    if stage.is_restoring {
+        "restoring"
+    } else if stage.is_closing {
         "closing"
     } else if api.is_hidden_by_file {
         "hidden"

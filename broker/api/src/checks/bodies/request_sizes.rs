@@ -19,9 +19,10 @@ const REQUEST_BYTES_BESIDE_PAYLOAD: usize = 4 * 1024;
 /// A batch may be this much larger than one publish.
 const BATCH_BYTES: usize = 1024 * 1024;
 /// Maximum size of a `Deploy` request. The limit for documents applies to their JSON form, and YAML
-/// with comments is longer.
-pub(crate) const DEPLOY_REQUEST_BYTES_MAX: usize = 4 * Document::BYTES_MAX;
+/// with comments is longer. A restore also has all stored documents of its API.
+pub(crate) const DEPLOY_REQUEST_BYTES_MAX: usize = 6 * Document::BYTES_MAX;
 const DEPLOY: &str = "/posthorn.v1.DeploymentService/Deploy";
+const RESTORE_BANS: &str = "/posthorn.v1.DeploymentService/RestoreBans";
 const BATCH: &str = "/posthorn.v1.GroupService/PublishBatch";
 
 /// The maximum sizes of the requests that grow with `api.payload_bytes_max`.
@@ -47,7 +48,7 @@ impl RequestSizes {
             CONNECTION_SERVICE => self.post,
             CELL_SERVICE => MESSAGE_BYTES_MAX,
             HEALTH_SERVICE => HEALTH_REQUEST_BYTES_MAX,
-            _ if path == DEPLOY => DEPLOY_REQUEST_BYTES_MAX,
+            _ if path == DEPLOY || path == RESTORE_BANS => DEPLOY_REQUEST_BYTES_MAX,
             _ => OTHER_REQUEST_BYTES_MAX,
         }
     }

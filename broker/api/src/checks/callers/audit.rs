@@ -24,7 +24,7 @@ const AUDIENCE_BYTES_MAX: usize = 2048;
 const REJECTED: &str = "rejected";
 
 /// The gRPC methods that create an [`Audit`].
-const METHODS: [&str; 13] = [
+const METHODS: [&str; 14] = [
     "BlockClients",
     "CloseConnections",
     "CreateClientToken",
@@ -36,6 +36,7 @@ const METHODS: [&str; 13] = [
     "LiftBan",
     "RemoveNode",
     "RemoveStage",
+    "RestoreBans",
     "RevokeTokens",
     "Tail",
 ];

@@ -71,6 +71,16 @@ impl DeploymentAccess {
         Err(error.into())
     }
 
+    /// Checks that the caller may restore what only an operator can set: bans with their authors,
+    /// and an API's past and precedence over files.
+    pub(super) fn require_restore(&self) -> Result<(), Status> {
+        if self.may_restore() { Ok(()) } else { Err(ApiError::from(Denied(Verb::Admin)).into()) }
+    }
+
+    pub(super) fn may_restore(&self) -> bool {
+        self.caller.may_administer() && (self.caller.principal().is_some() || self.is_local)
+    }
+
     /// Checks that the caller may deploy the API, and returns the API's grant. Fails if it has
     /// none.
     pub(super) fn require_grant(&self, api: &str) -> Result<&Grant, Status> {

@@ -36,6 +36,7 @@ pub(super) fn to_deploy_response(deployed: Deployed, mut warnings: Vec<String>) 
         differences: differences.collect(),
         warnings,
         needs_force: review.needs_force,
+        restored_deployments: Vec::new(),
     }
 }
 
@@ -80,7 +81,14 @@ pub(super) fn list(
     });
     // The revision that a caller expects if it deploys an API that does not exist yet.
     let absent_revision = deployer.revision(deployments.absent_revision).to_string();
-    ListDeploymentsResponse { apis, absent_revision, grants: grants.collect() }
+    ListDeploymentsResponse {
+        apis,
+        absent_revision,
+        grants: grants.collect(),
+        cluster_name: access.config.cluster.name.to_string(),
+        generation: Some(access.config.cluster.generation),
+        may_restore: Some(access.may_restore()),
+    }
 }
 
 /// Returns the definition `api` as the JSON of an API file, with only the stages that the caller
@@ -152,7 +160,8 @@ fn to_wire_stages(api: &DeployedApi, history_max: usize) -> Vec<wire::DeployedSt
             name: name.to_string(),
             deployment: stage.current(),
             previous_deployment: stage.previous().unwrap_or_default(),
-            is_closing: stage.closing_since.is_some(),
+            is_closing: stage.closing_since.is_some() || stage.is_restoring,
+            is_restoring: stage.is_restoring,
             history: history.take(history_max).collect(),
             digest: current.document.digest.to_string(),
         }

@@ -15,6 +15,7 @@
 
 pub mod memory;
 pub mod removal;
+pub mod restore;
 pub mod rollout;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -104,6 +105,8 @@ pub struct DeployedStage {
     pub history: Vec<(u64, Authorship)>,
     /// The revision at which the stage's removal began, if it has.
     pub closing_since: Option<u64>,
+    /// Whether a restore is replaying the history. Nodes do not serve the stage meanwhile.
+    pub is_restoring: bool,
 }
 
 /// The stored result of a deploy request, so that a repetition gets the same result.
@@ -154,6 +157,8 @@ pub struct Deploy {
     /// The limit that applies if the API is new. The command carries it, because the settings of
     /// the nodes may differ.
     pub quota: Option<Quota>,
+    /// The new value of each stage's [`DeployedStage::is_restoring`].
+    pub is_restoring: bool,
 }
 
 /// The document to deploy.
@@ -232,6 +237,18 @@ impl Deployments {
     /// Whether the API still has the receipts of all requests that were applied after `revision`.
     pub fn has_receipts_after(&self, api: &str, revision: u64) -> bool {
         self.apis.get(api).map_or(self.absent_revision, |api| api.receipts_after) <= revision
+    }
+
+    /// Whether further changes can have led from `earlier` to these deployments, as far as the
+    /// revision and the receipts show.
+    pub fn may_follow(&self, earlier: &Deployments) -> bool {
+        let lacks_last_receipt = |id: &str, api: &DeployedApi| {
+            let Some(receipt) = api.receipts.back() else { return false };
+            let is_kept = self.apis.get(id).is_some_and(|api| api.receipts.contains(receipt));
+            !is_kept && self.has_receipts_after(id, receipt.revision.saturating_sub(1))
+        };
+        self.revision >= earlier.revision
+            && !earlier.apis.iter().any(|(id, api)| lacks_last_receipt(id, api))
     }
 
     /// Applies a change. If it is rejected, nothing changes.
@@ -352,6 +369,7 @@ impl DeployedApi {
             if stage.closing_since.is_some() {
                 return Err(DeployRejection::Closing(name.clone()));
             }
+            stage.is_restoring = deploy.is_restoring;
             if stage.current() != number {
                 stage.history.insert(0, (number, deploy.authorship.clone()));
                 stage.history.truncate(DEPLOYMENTS_MAX);

@@ -239,6 +239,7 @@ impl DeploymentCluster {
             stages: [Arc::from(stage)].into(),
             authorship: Authorship::default(),
             quota: None,
+            is_restoring: false,
         };
         let expected = deployments.revision_of(api);
         let changes_before = self.changes_of(api);

@@ -1,0 +1,88 @@
+//! Converts the field `restore` of a `Deploy` call, which has the past of one *stage* (an instance
+//! of an API) from a backup.
+
+use std::collections::BTreeMap;
+
+use posthorn_cluster::deployments::restore::{StagePast, StageRestore};
+use posthorn_cluster::deployments::{
+    Authorship, DEPLOYMENTS_MAX, Deployment, DocumentSource, Precedence, StoredDocument,
+};
+use posthorn_engine::deployments::{DeployRequest, Deployer};
+use posthorn_proto::v1::RestoredStage;
+use tonic::Status;
+
+use crate::services::deployments::replies::to_status;
+use crate::services::deployments::{NOTE_BYTES_MAX, invalid};
+
+/// Turns `request` into a restore. Returns the stored form of each of the backup's deployments, or
+/// `None` for one that is unreadable, and therefore left out.
+pub(super) async fn add_to(
+    request: &mut DeployRequest,
+    mut restored: RestoredStage,
+    deployer: &Deployer,
+) -> Result<Vec<Option<StoredDocument>>, Status> {
+    let stages = &request.deploy.stages;
+    let Some(stage) = stages.first().filter(|_| stages.len() == 1).cloned() else {
+        return Err(invalid("stages: a restore needs exactly one"));
+    };
+    if restored.deployments.len().max(restored.history.len()) > DEPLOYMENTS_MAX {
+        return Err(invalid("restore: has more than 25 deployments, or entries of history"));
+    }
+
+    let texts = restored.deployments.iter_mut().map(|stored| std::mem::take(&mut stored.document));
+    let documents = deployer.read_unchecked(request.api.clone(), texts.collect());
+    let documents = documents.await.map_err(to_status)?;
+    let mut deployments = BTreeMap::new();
+    for (stored, document) in restored.deployments.iter().zip(&documents) {
+        let authorship = parse_authorship(&stored.author, stored.at_ms, &stored.note)?;
+        if let Some(document) = document.clone() {
+            deployments.insert(stored.number, Deployment { document, authorship });
+        }
+    }
+
+    // The history begins with the oldest entry.
+    let mut history = Vec::new();
+    for change in restored.history.iter().rev() {
+        let authorship = parse_authorship(&change.author, change.at_ms, &change.note)?;
+        if let Some(Deployment { document, .. }) = deployments.get(&change.deployment) {
+            history.push(Deployment { document: document.clone(), authorship });
+        }
+    }
+
+    let past = match &request.deploy.source {
+        DocumentSource::New(current) => {
+            match history.last() {
+                Some(last) if last.document == *current => {
+                    request.deploy.authorship = last.authorship.clone();
+                }
+                // Someone has edited the backup. The caller is the author of that version.
+                _ => history.push(Deployment {
+                    document: current.clone(),
+                    authorship: request.deploy.authorship.clone(),
+                }),
+            }
+            StagePast::new(deployments.into_values().collect(), history)
+        }
+        DocumentSource::Stored(_) => StagePast::default(),
+    };
+    let precedence = restored.is_first.map(|is_first| Precedence {
+        is_behind_file: request.is_behind_file,
+        first_stages: if is_first { [stage.clone()].into() } else { [].into() },
+    });
+    request.restore = Some(StageRestore {
+        api: request.api.clone(),
+        stage,
+        current: request.deploy.source.clone(),
+        past,
+        precedence,
+        quota: request.deploy.quota.clone(),
+    });
+    Ok(documents)
+}
+
+fn parse_authorship(author: &str, at_ms: i64, note: &str) -> Result<Authorship, Status> {
+    if note.len() > NOTE_BYTES_MAX {
+        return Err(invalid("restore: a note has more than 256 bytes"));
+    }
+    Ok(Authorship { author: author.into(), at_ms: at_ms.cast_unsigned(), note: note.into() })
+}

@@ -1,0 +1,84 @@
+//! Reads the *export* (backup) that a restore uses, and checks that it belongs to the cluster.
+//!
+//! A *generation* is one life of a cluster. After a loss of the quorum, the operator begins the
+//! next one, which is empty. Each generation has its own folder in a node's data directory.
+
+use std::path::Path;
+
+use posthorn_config::deployed::{Document, Export};
+use posthorn_engine::deployments::export::read_data_dir;
+use posthorn_proto::v1::ListDeploymentsResponse;
+
+use crate::cli::Exit;
+use crate::cli::deployments::arguments::RestoreArguments;
+use crate::cli::deployments::{fail, invalid_file, warn};
+
+const USE_ANOTHER_NODE: &str =
+    "run the command at a node whose disk has survived, or restore the file of an export";
+
+pub(super) fn read_file(arguments: &RestoreArguments) -> Result<Export, Exit> {
+    let file = &arguments.file;
+    if arguments.call.api.token_file() == Some(file.as_path()) {
+        let message = format!("{}: cannot be both the export and the token", file.display());
+        return Err(fail(Exit::Usage, &message, Some("put the token into POSTHORN_TOKEN")));
+    }
+    Export::read(file).map_err(|errors| {
+        // Check whether the user has passed an API file instead. A pipe cannot be read a second
+        // time.
+        if file.is_file() && Document::all_in(file).is_ok() {
+            let message = format!("{}: is not an export, but an API's file", file.display());
+            return fail(Exit::Usage, &message, Some("use `posthorn deploy`"));
+        }
+        invalid_file(&errors)
+    })
+}
+
+/// Reads the generation before the cluster's own from a data directory. For a cluster in its first
+/// generation, the directory is that of a stopped node of another cluster.
+pub(super) async fn read_previous_generation(
+    data_dir: &Path,
+    cluster: &ListDeploymentsResponse,
+) -> Result<Export, Exit> {
+    let name = data_dir.display();
+    let Some(generation) = cluster.generation else {
+        let message = format!("{name}: the node's release does not report its generation");
+        let advice = "write a file with `posthorn apis export --data-dir`, and restore that";
+        return Err(fail(Exit::Usage, &message, Some(advice)));
+    };
+    let previous = generation.saturating_sub(1);
+
+    let folder = data_dir.to_owned();
+    let read = tokio::task::spawn_blocking(move || read_data_dir(&folder, previous.into()));
+    let export = read.await.map_err(|error| fail(Exit::Failed, &error.to_string(), None))?;
+    let export =
+        export.map_err(|error| fail(Exit::Usage, &error.to_string(), Some(USE_ANOTHER_NODE)))?;
+    // A disk that replaced a lost one has an empty generation.
+    if export.is_empty() {
+        let message = format!("{name}: generation {previous} has no stage and no ban");
+        return Err(fail(Exit::Usage, &message, Some(USE_ANOTHER_NODE)));
+    }
+    Ok(export)
+}
+
+/// Warns if the export is incomplete, or is probably not the one that the user needs.
+pub(super) fn warn_of_origin(export: &Export, cluster: &ListDeploymentsResponse) {
+    for omission in &export.omissions {
+        warn(&format!("the export is incomplete: {omission}"));
+    }
+    let (Some(origin), Some(generation)) = (&export.origin, cluster.generation) else { return };
+
+    let generation = u64::from(generation);
+    if !origin.cluster_name.is_empty() && origin.cluster_name != cluster.cluster_name {
+        warn(&format!(
+            "the export is of the cluster `{}`, but this is `{}`",
+            origin.cluster_name, cluster.cluster_name
+        ));
+    } else if !(generation.saturating_sub(1)..=generation).contains(&origin.generation) {
+        // After the loss of all disks, the cluster forms again in the same generation.
+        warn(&format!(
+            "the export is of generation {}, but the cluster is in generation {generation}: it \
+             may lack later changes",
+            origin.generation
+        ));
+    }
+}
