@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
+use posthorn_cluster::directory::digests::DigestHistory;
 use posthorn_fabric::{ControlService, PeerIdentity, Refusal, UploadReader};
 use posthorn_proto::cluster::v1 as wire;
 use posthorn_proto::cluster::v1::Method;
@@ -17,6 +18,7 @@ use crate::lease::leader::Leadership;
 use crate::membership::members::{AdmitRequest, MembershipControl};
 use crate::membership::versions::PeerVersions;
 use crate::raft::elections::Elections;
+use crate::raft::log_guard::{LeaderEvidence, LogGuard};
 use crate::raft::requests::{LeaderRequestError, commit};
 use crate::raft::snapshot::Snapshots;
 use crate::raft::store::LogStore;
@@ -33,6 +35,7 @@ pub(super) struct ConsensusService {
     pub(super) raft: Raft,
     pub(super) elections: Elections,
     pub(super) store: LogStore,
+    pub(super) log_guard: LogGuard,
     pub(super) leadership: Leadership,
     pub(super) members: MembershipControl,
     /// Whether this node may form the cluster, if there is none.
@@ -51,12 +54,7 @@ impl ControlService for ConsensusService {
     ) -> BoxFuture<'_, Result<Bytes, Refusal>> {
         Box::pin(async move {
             match parse_method(method)? {
-                Method::Append => {
-                    let request = AppendRequest::from_bytes(self.strip_raft_id(request)?)
-                        .map_err(bad_request)?;
-                    self.elections.on_append(request.vote);
-                    encode_response(self.raft.append_entries(request).await)
-                }
+                Method::Append => self.append(from.node, request).await,
                 Method::Vote => {
                     let request =
                         Wire::from_bytes(self.strip_raft_id(request)?).map_err(bad_request)?;
@@ -99,7 +97,7 @@ impl ControlService for ConsensusService {
                 Method::Snapshot => {
                     let body =
                         body.ok_or_else(|| bad_request("a snapshot must be sent as an upload"))?;
-                    self.receive_snapshot(request, body).await
+                    self.receive_snapshot(from.node, request, body).await
                 }
                 // These methods do not belong to consensus.
                 Method::Unspecified
@@ -120,6 +118,21 @@ impl ControlService for ConsensusService {
 }
 
 impl ConsensusService {
+    /// Passes a leader's entries or heartbeat to Raft, unless they disagree with this node's log.
+    async fn append(&self, leader: NodeId, request: Bytes) -> Result<Bytes, Refusal> {
+        let mut message =
+            wire::RaftAppendRequest::decode(self.strip_raft_id(request)?).map_err(bad_request)?;
+        let evidence = LeaderEvidence {
+            node: leader,
+            history: parse_history(message.history.take())?,
+            acknowledged_index: message.acknowledged_index,
+        };
+        let request = AppendRequest::from_message(message).map_err(bad_request)?;
+        self.log_guard.check_append(&request, &evidence).await?;
+        self.elections.on_append(request.vote);
+        encode_response(self.raft.append_entries(request).await)
+    }
+
     /// Handles the heartbeat of a run (one lifetime of a node in the cluster). If the run is
     /// current, notes which protocol versions its node supports.
     async fn handle_beat(&self, from: &PeerIdentity, request: Bytes) -> Result<Bytes, Refusal> {
@@ -130,7 +143,7 @@ impl ConsensusService {
         let mut response =
             response.ok_or_else(|| rejection(NOT_LEADER, "this node is not the leader"))?;
         if response.is_current {
-            self.peer_versions.on_heartbeat(run, from.versions);
+            self.peer_versions.on_heartbeat(run, from.accepted_versions());
         }
         response.has_promotion_left =
             awaits_promotions && self.members.has_promotion_left(run.node);
@@ -178,25 +191,36 @@ impl ConsensusService {
         response.encode_to_vec().into()
     }
 
-    /// Writes an uploaded snapshot to a file, and installs it.
+    /// Writes an uploaded snapshot to a file, and installs it unless it disagrees with this node's
+    /// replica.
     async fn receive_snapshot(
         &self,
+        leader: NodeId,
         header: Bytes,
         mut body: UploadReader,
     ) -> Result<Bytes, Refusal> {
-        let request =
-            SnapshotRequest::from_bytes(self.strip_raft_id(header)?).map_err(bad_request)?;
-        let SnapshotRequest { vote, meta, bytes } = request;
-        let mut file = self.snapshots.receive(bytes).await.map_err(failed)?;
+        let mut message =
+            wire::RaftSnapshotRequest::decode(self.strip_raft_id(header)?).map_err(bad_request)?;
+        let history = parse_history(message.history.take())?;
+        let evidence = LeaderEvidence { node: leader, history, acknowledged_index: None };
+        let request = SnapshotRequest::from_message(message).map_err(bad_request)?;
+        let mut file = self.snapshots.receive(request.bytes).await.map_err(failed)?;
         while let Some(chunk) = body.read().await.map_err(failed)? {
             file.write(&chunk).await.map_err(failed)?;
         }
 
         let (snapshot, version) = file.finish().await.map_err(failed)?;
+        self.log_guard.check_snapshot(&request, &snapshot, &evidence).await?;
         self.store.save_version(version).await.map_err(failed)?;
+        let SnapshotRequest { vote, meta, .. } = request;
         let installed = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
         encode_response(installed)
     }
+}
+
+/// Converts a leader's history of digests. It is empty if the leader's release sends none.
+fn parse_history(message: Option<wire::DigestHistory>) -> Result<DigestHistory, Refusal> {
+    DigestHistory::from_message(message.unwrap_or_default()).map_err(bad_request)
 }
 
 /// Encodes Raft's response, or turns its error into a rejection.

@@ -61,6 +61,7 @@ mod mutants;
 mod node_identity;
 mod observed;
 mod old_names;
+mod older_disks;
 mod one_address;
 mod operators;
 mod outages;

@@ -52,6 +52,11 @@ impl DirectoryObserver {
         metrics.entries.set(entries as f64);
         metrics.orphans.set(orphans.values().sum::<u64>() as f64);
 
+        // A gauge cannot hold 64 bits exactly.
+        let digests = *consensus.replica.watch_digests().borrow();
+        metrics.deployments_digest.set(f64::from(digests.deployments as u32));
+        metrics.bans_digest.set(f64::from(digests.bans as u32));
+
         let raft = consensus.raft_status();
         let index = |index: Option<u64>| index.unwrap_or_default();
         metrics.applied_index.set(index(raft.applied_index) as f64);

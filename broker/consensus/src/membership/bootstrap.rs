@@ -6,29 +6,31 @@
 //! cannot be formed twice, in whatever order nodes start: a node that lost its disk meets at least
 //! one voter that remembers the cluster.
 //!
-//! A sole initial voter has no other voter to ask. If it loses its disk after the cluster has
-//! grown, it finds the cluster through `cluster.peers`, or because the cluster's leader calls it.
-//! So it waits before it forms a new cluster.
+//! If all initial voters lose their disks after the cluster has grown, none of them remembers it.
+//! They find it through `cluster.peers`, or because its nodes call them. So the founder waits
+//! before it forms a new cluster. [`ClusterSearch`] decides what follows from the responses.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
+use posthorn_cluster::membership::search::{ClusterSearch, SearchStep};
 use posthorn_config::node::Voter;
 use posthorn_types::ids::NodeId;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::membership::seeds::{DiscoveredNode, Seeds};
+use crate::membership::seeds::{DiscoveredNode, Seeds, is_loopback};
 use crate::raft::store::LogStore;
 use crate::raft::types::{ClusterId, RaftId, RaftMember};
 
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a sole initial voter asks `cluster.peers`. A new pod's network and DNS may be late.
 const PEERS_WAIT: Duration = Duration::from_secs(10);
-/// How long a sole initial voter without `cluster.peers` waits for a leader's call. A leader
-/// repeats a failed call within four seconds.
+/// How long any other founder waits for an existing cluster. A leader repeats a failed call within
+/// four seconds.
 const CALL_WAIT: Duration = Duration::from_secs(5);
+/// The wait of a founder that only its own machine can call. A leader calls it more often.
+const LOOPBACK_CALL_WAIT: Duration = Duration::from_millis(400);
 
 /// The task that finds or forms this node's cluster at the start.
 pub(crate) struct Bootstrap {
@@ -49,104 +51,103 @@ pub(crate) enum BootstrapError {
     Random(#[from] getrandom::Error),
 }
 
-/// The result of asking all known nodes once. A founder whose log is empty reports no cluster.
-struct DiscoveryRound {
-    /// The cluster that some node has reported.
-    cluster: Option<ClusterId>,
-    /// The initial voters that have responded and know of no cluster, including this node if it is
-    /// one.
-    voters_without_cluster: BTreeMap<NodeId, (RaftId, RaftMember)>,
-}
-
 impl Bootstrap {
     /// Returns once this node knows its cluster.
     pub(crate) async fn run(self) -> Result<ClusterId, BootstrapError> {
-        let is_founder = is_first_initial_voter(self.seeds.node, &self.seeds.initial_voters);
-        let stored_cluster = self.store.identity().cluster_id;
-        // A founder stores the cluster ID before it initializes Raft. If Raft is not initialized,
-        // it therefore starts over, even with a stored ID. It never forms a cluster with that ID,
-        // which may belong to an existing cluster that it had found.
-        let is_uninitialized_founder =
-            is_founder && !matches!(self.seeds.raft.is_initialized().await, Ok(true));
-        if let Some(cluster) = stored_cluster
-            && !is_uninitialized_founder
+        // A node stores the cluster's ID before its log begins. Without a log it starts over, even
+        // with a stored ID: forming may have failed, or it may have found a cluster that has ended.
+        if let Some(cluster) = self.store.identity().cluster_id
+            && matches!(self.seeds.raft.is_initialized().await, Ok(true))
         {
             self.seeds.fabric.set_cluster_id(cluster.0);
             return Ok(cluster);
         }
 
-        let mut wait_ends_at = Instant::now();
-        if let Some(wait) = self.delay_before_forming() {
+        let wait = self.delay_before_forming();
+        if let Some(wait) = wait.filter(|wait| !wait.is_zero()) {
             info!(?wait, "looking for an existing cluster before forming one");
-            wait_ends_at += wait;
         }
+        let initial_voters = self.seeds.initial_voters.iter().map(|voter| voter.id).collect();
+        let mut search = ClusterSearch::new(initial_voters, wait);
+        let mut has_warned = false;
 
+        let began_at = Instant::now();
         let mut interval = tokio::time::interval(ASK_INTERVAL);
         loop {
             interval.tick().await;
-            let may_form = is_founder && Instant::now() >= wait_ends_at;
-            let round = self.discover().await;
-            if let Some(cluster) = round.cluster {
-                info!("found an existing cluster");
-                return self.adopt_cluster_id(cluster).await;
-            }
-            let have_all_voters_responded =
-                round.voters_without_cluster.len() == self.seeds.initial_voters.len();
-            if may_form && have_all_voters_responded {
-                return self.form(round.voters_without_cluster).await;
+            let round_began_at = began_at.elapsed();
+            let nodes = self.discover().await;
+            let reports = nodes.iter().map(|(id, node)| (*id, node.cluster.map(|id| id.0)));
+            match search.on_round(round_began_at, &reports.collect()) {
+                SearchStep::Join(cluster) => {
+                    info!("found an existing cluster");
+                    return self.adopt_cluster_id(ClusterId(cluster)).await;
+                }
+                SearchStep::Form => return self.form(&nodes).await,
+                SearchStep::Undecided if !has_warned => {
+                    has_warned = true;
+                    let in_clusters = nodes.values().filter(|node| node.cluster.is_some());
+                    let nodes: Vec<_> = in_clusters.map(|found| found.node.0).collect();
+                    warn!(
+                        ?nodes,
+                        "cannot join yet: these nodes belong to different clusters; stop those \
+                         with the disks of an earlier cluster"
+                    );
+                }
+                SearchStep::Undecided | SearchStep::AskAgain => (),
             }
         }
     }
 
-    /// Returns how long a sole initial voter looks for an existing cluster before it forms one. A
-    /// node that other machines cannot call does not wait, as in `posthorn dev`.
+    /// Returns how long this node looks for an existing cluster before it forms one, or `None` if
+    /// it is not the founder. A single node that other machines cannot call does not wait, as in
+    /// `posthorn dev`.
     fn delay_before_forming(&self) -> Option<Duration> {
-        if !self.seeds.is_sole_initial_voter() {
+        let Seeds { node, initial_voters, peers, .. } = &self.seeds;
+        if !is_first_initial_voter(*node, initial_voters) {
             return None;
         }
-        if !self.seeds.peers.is_empty() {
-            return Some(PEERS_WAIT);
+        let is_sole_voter = initial_voters.len() == 1;
+        if !peers.is_empty() {
+            return Some(if is_sole_voter { PEERS_WAIT } else { CALL_WAIT });
         }
         if is_loopback(&self.fabric_address) {
-            return None;
+            return Some(if is_sole_voter { Duration::ZERO } else { LOOPBACK_CALL_WAIT });
         }
         Some(CALL_WAIT)
     }
 
-    /// Asks all known nodes for their cluster.
-    async fn discover(&self) -> DiscoveryRound {
-        let mut round = DiscoveryRound { cluster: None, voters_without_cluster: BTreeMap::new() };
-        let local =
-            RaftMember { node: self.seeds.node, fabric_address: self.fabric_address.clone() };
-        round.voters_without_cluster.insert(local.node, (self.raft_id, local));
-
+    /// Asks all known nodes for their cluster. The result includes this node, without a cluster.
+    async fn discover(&self) -> BTreeMap<NodeId, DiscoveredNode> {
+        let local = DiscoveredNode {
+            node: self.seeds.node,
+            raft_id: self.raft_id,
+            fabric_address: self.fabric_address.clone(),
+            cluster: None,
+            leader: None,
+        };
+        let mut nodes = BTreeMap::from([(local.node, local)]);
         for found in self.seeds.ask().await {
-            match found.cluster {
-                Some(cluster) => round.cluster = Some(cluster),
-                None => {
-                    let DiscoveredNode { node, raft_id, fabric_address, .. } = found;
-                    round
-                        .voters_without_cluster
-                        .insert(node, (raft_id, RaftMember { node, fabric_address }));
-                }
+            // Two processes may respond with one ID. Never overlook one that has a cluster.
+            if nodes.get(&found.node).is_none_or(|known| known.cluster.is_none()) {
+                nodes.insert(found.node, found);
             }
         }
-
-        let initial_voters = &self.seeds.initial_voters;
-        round
-            .voters_without_cluster
-            .retain(|node, _| initial_voters.iter().any(|voter| voter.id == *node));
-        round
+        nodes
     }
 
-    /// Forms a new cluster of these voters, with a random ID.
+    /// Forms a new cluster of the initial voters among `nodes`, with a random ID.
     async fn form(
         &self,
-        voters: BTreeMap<NodeId, (RaftId, RaftMember)>,
+        nodes: &BTreeMap<NodeId, DiscoveredNode>,
     ) -> Result<ClusterId, BootstrapError> {
         let cluster = draw_cluster_id()?;
         self.adopt_cluster_id(cluster).await?;
-        let members: BTreeMap<RaftId, RaftMember> = voters.into_values().collect();
+        let mut members = BTreeMap::new();
+        for voter in self.seeds.initial_voters.iter().filter_map(|voter| nodes.get(&voter.id)) {
+            let fabric_address = voter.fabric_address.clone();
+            members.insert(voter.raft_id, RaftMember { node: voter.node, fabric_address });
+        }
         let voters = members.len();
         match self.seeds.raft.initialize(members).await {
             Ok(()) => info!(voters, "formed the cluster"),
@@ -167,11 +168,6 @@ impl Bootstrap {
 /// the cluster, so only it can have a cluster ID before the cluster exists.
 pub(crate) fn is_first_initial_voter(node: NodeId, initial_voters: &[Voter]) -> bool {
     initial_voters.iter().map(|voter| voter.id).min() == Some(node)
-}
-
-fn is_loopback(address: &str) -> bool {
-    address.starts_with("localhost:")
-        || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
 
 fn draw_cluster_id() -> Result<ClusterId, getrandom::Error> {

@@ -7,6 +7,9 @@
 //! the cluster uses that version. A new cluster raises it before any run joins: see the module
 //! `first_raise`.
 //!
+//! A node with `cluster.protocol_version_max` *holds* the version. For a raise, it counts as if its
+//! release supported no later one.
+//!
 //! Invariants:
 //!
 //! * No member receives a command that it cannot read: every node that knows the version in use
@@ -38,7 +41,7 @@ use crate::{Consensus, ConsensusFailure};
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const RAISE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The versions supported by the runs that have sent heartbeats to this node.
+/// The versions accepted by the runs that have sent heartbeats to this node.
 #[derive(Clone, Default)]
 pub(crate) struct PeerVersions {
     heard: Arc<Mutex<BTreeMap<NodeRun, ProtocolVersions>>>,
@@ -125,7 +128,8 @@ impl VersionKeeper {
     /// Switches this node to the cluster's version. Fails if it is newer than this release
     /// supports.
     fn use_version(&self, version: u32) -> Result<(), ConsensusFailure> {
-        let supported = self.fabric.identity().versions;
+        let identity = self.fabric.identity();
+        let supported = identity.versions;
         if version > supported.max {
             let reason = format!(
                 "the cluster uses protocol version {version}, but this release supports {supported}"
@@ -133,6 +137,12 @@ impl VersionKeeper {
             return Err(ConsensusFailure::Incompatible(reason.into()));
         }
         info!(version, "the cluster uses this protocol version");
+        if let Some(held) = identity.version_held.filter(|held| *held < version) {
+            warn!(
+                version,
+                held, "`cluster.protocol_version_max` cannot lower the cluster's version"
+            );
+        }
         self.metrics.directory.protocol_version.set(f64::from(version));
         self.fabric.use_version(version);
         Ok(())
@@ -169,7 +179,7 @@ impl VersionKeeper {
             let mut highest_versions = Vec::new();
             for run in member_runs.into_iter().chain(all_runs) {
                 let supported = if run.node == self.node {
-                    self.fabric.identity().versions
+                    self.fabric.identity().accepted_versions()
                 } else {
                     self.peer_versions.supported_by(directory, run)?
                 };
@@ -215,7 +225,11 @@ impl VersionKeeper {
             return Some(ConsensusFailure::Incompatible(rejection.reason.clone().into()));
         }
         if majority_rejection(RefusalCause::AnotherCluster).is_some() {
-            let reason = "the data directory belongs to another cluster than most voters";
+            let reason = "the data directory belongs to another cluster than most voters. If they \
+                have formed a new cluster with empty disks, it may have the only copy of the \
+                deployments and bans, so keep it. To get them back, raise cluster.generation on all \
+                nodes, and run `posthorn apis restore` with this data directory. If it is left over \
+                from an earlier cluster, start this node with an empty one";
             return Some(ConsensusFailure::Store(reason.into()));
         }
         None

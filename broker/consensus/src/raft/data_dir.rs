@@ -6,8 +6,10 @@
 //!   both in plain text, so that operators can identify a volume.
 //! * Its file `cell` has the number of the *cell*, which distinguishes this cluster from linked
 //!   clusters. Without that file, the number is 0. It cannot change once the node has a cluster.
+//! * A directory with the file `disagreement` is never opened: see the module `log_guard`.
 //! * If the disk lacks space, nothing in the directory is opened, because opening writes.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -17,11 +19,14 @@ use nix::sys::statvfs::statvfs;
 use posthorn_types::ids::{CellId, ClusterName, NodeId};
 use tracing::warn;
 
+use super::store::LogStore;
+
 /// The least free space required, whatever the configuration says: opening a store writes about
 /// this much.
 const OPENING_BYTES_MIN: u64 = 8 * 1024 * 1024;
 /// The permission bit that lets all users write.
 const OTHERS_MAY_WRITE: u32 = 0o002;
+const DISAGREEMENT_FILE: &str = "disagreement";
 
 /// Why the data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -40,6 +45,16 @@ pub enum DataDirError {
         dir.display()
     )]
     Full { dir: PathBuf, free: u64, needed: u64 },
+    #[error("{finding} (recorded in {})", file.display())]
+    Disagrees { file: PathBuf, finding: String },
+    #[error(
+        "cluster.generation is {configured}, but {} has the data of the later generation {later}: set \
+         cluster.generation to {later} again. To go back to the earlier data deliberately, move that \
+         folder away on all nodes, or raise cluster.generation above {later} and restore the earlier \
+         deployments.json",
+        dir.display()
+    )]
+    LaterGeneration { dir: PathBuf, configured: u32, later: u32 },
     #[error("cannot use {}: {error}", dir.display())]
     Io { dir: PathBuf, error: io::Error },
 }
@@ -74,6 +89,11 @@ impl DataDir {
             });
         }
 
+        let file = path.join(DISAGREEMENT_FILE);
+        if let Some(finding) = read_line(&file).map_err(io_error)? {
+            return Err(DataDirError::Disagrees { file, finding });
+        }
+
         let free = free_bytes(path).map_err(io_error)?;
         let needed = free_bytes_min.max(OPENING_BYTES_MIN);
         if free < needed {
@@ -93,7 +113,7 @@ impl DataDir {
         if !self.lacks_owner_file {
             return Ok(());
         }
-        self.write_line("owner", &self.owner)
+        write_line(&self.path, "owner", &self.owner)
     }
 
     /// Checks that the directory belongs to the expected cell. Use this for a node that already
@@ -113,21 +133,43 @@ impl DataDir {
     /// earlier number may have been a mistake. The caller must hold the directory's lock. Blocks.
     pub(crate) fn set_cell(&self, cell: CellId) -> Result<(), DataDirError> {
         // Write the file only if it does not name this cell already.
-        self.check_cell(cell).or_else(|_| self.write_line("cell", &cell.to_string()))
+        self.check_cell(cell).or_else(|_| write_line(&self.path, "cell", &cell.to_string()))
     }
+}
 
-    /// Replaces a file with one line of text, atomically and durably.
-    fn write_line(&self, name: &str, line: &str) -> Result<(), DataDirError> {
-        let write = || {
-            let partial = self.path.join(format!("{name}.partial"));
-            let mut file = File::create(&partial)?;
-            writeln!(file, "{line}")?;
-            file.sync_all()?;
-            fs::rename(partial, self.path.join(name))?;
-            File::open(&self.path)?.sync_all()
-        };
-        write().map_err(|error| DataDirError::Io { dir: self.path.clone(), error })
+/// Records why a node must not start with this directory again. The caller must hold the
+/// directory's lock. Blocks.
+pub(crate) fn record_disagreement(dir: &Path, finding: &str) -> Result<(), DataDirError> {
+    write_line(dir, DISAGREEMENT_FILE, finding)
+}
+
+/// Fails if the node has belonged to a cluster of a later generation than the configured one. It
+/// would otherwise serve the old data again, for example after a rollback of its settings. Blocks.
+pub(crate) fn check_generation(
+    data_dir: &Path,
+    configured: u32,
+    version_max: u32,
+) -> Result<(), DataDirError> {
+    // A directory that cannot be listed is new, or fails with a better error when it is opened.
+    let entries = fs::read_dir(data_dir).into_iter().flatten().flatten();
+    let generations: BTreeMap<u32, PathBuf> = entries
+        .filter_map(|entry| {
+            let number = entry.file_name().to_str()?.strip_prefix("generation-")?.parse().ok()?;
+            Some((number, entry.path()))
+        })
+        .collect();
+
+    for (&later, dir) in generations.iter().rev() {
+        if later <= configured || !dir.join("owner").exists() {
+            continue;
+        }
+        // If the number was raised by mistake on this node only, its log has never begun.
+        let store = LogStore::open(dir, version_max);
+        if !store.is_ok_and(|store| store.positions().last.is_none()) {
+            return Err(DataDirError::LaterGeneration { dir: dir.clone(), configured, later });
+        }
     }
+    Ok(())
 }
 
 /// Returns the bytes that an unprivileged process can still write to the disk of a directory.
@@ -148,6 +190,19 @@ fn create(dir: &Path) -> io::Result<()> {
     // Sync the parent, so that the new directory survives a power failure.
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+}
+
+/// Replaces a file in `dir` with one line of text, atomically and durably.
+fn write_line(dir: &Path, name: &str, line: &str) -> Result<(), DataDirError> {
+    let write = || {
+        let partial = dir.join(format!("{name}.partial"));
+        let mut file = File::create(&partial)?;
+        writeln!(file, "{line}")?;
+        file.sync_all()?;
+        fs::rename(partial, dir.join(name))?;
+        File::open(dir)?.sync_all()
+    };
+    write().map_err(|error| DataDirError::Io { dir: dir.to_owned(), error })
 }
 
 /// Reads a file without its trailing whitespace. `None` if it does not exist.

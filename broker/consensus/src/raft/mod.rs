@@ -7,6 +7,7 @@ pub(super) mod barrier;
 pub(super) mod compaction;
 pub(super) mod data_dir;
 pub(super) mod elections;
+pub(super) mod log_guard;
 pub mod measure;
 pub(super) mod network;
 pub(super) mod requests;

@@ -3,6 +3,9 @@
 //! Every request begins with the raft ID of its receiver. A node that lost its disk responds at the
 //! same address under another raft ID, and must not be mistaken for the previous member.
 //!
+//! A leader adds the digests of its replica to its requests, and the index that the receiver has
+//! acknowledged. The receiver's `LogGuard` needs them to notice an older copy of a disk.
+//!
 //! Reasons:
 //!
 //! * Proposals have a long timeout of 30 s, and votes, heartbeats and log entries one of 10 s. QUIC
@@ -20,12 +23,16 @@ use openraft::RaftNetworkFactory;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkV2};
+use openraft::raft::AppendError;
+use posthorn_cluster::directory::digests::DigestHistory;
 use posthorn_fabric::{CallError, Fabric, Peer};
-use posthorn_proto::cluster::v1::{Method, RaftAppendResponse};
+use posthorn_proto::cluster::v1::{Method, RaftAppendRequest, RaftAppendResponse};
 use posthorn_types::ids::DiskId;
 use prost::Message as _;
+use tracing::warn;
 
 use crate::raft::snapshot::SnapshotFile;
+use crate::raft::state_machine::Replica;
 use crate::raft::types::{
     AppendRequest, AppendResponse, RaftId, RaftMember, RaftMetricsReceiver, RaftVote, Snapshot,
     SnapshotRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, TypeConfig,
@@ -49,6 +56,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct FabricNetwork {
     fabric: Fabric,
     addresses: MemberAddresses,
+    replica: Replica,
 }
 
 /// The members' current addresses, available once raft has started.
@@ -61,11 +69,21 @@ pub(crate) struct PeerNetwork {
     /// The member's data when raft created this client.
     member: RaftMember,
     addresses: MemberAddresses,
+    replica: Replica,
+    /// Whether the member has accepted the last request to append. Until it does, each request has
+    /// the whole history of digests, because the member's replica may be at any index.
+    has_accepted: bool,
+    /// Whether this client has logged that the member's log has gone backwards.
+    has_warned: bool,
 }
 
 impl FabricNetwork {
-    pub(crate) fn new(fabric: Fabric, addresses: MemberAddresses) -> FabricNetwork {
-        FabricNetwork { fabric, addresses }
+    pub(crate) fn new(
+        fabric: Fabric,
+        addresses: MemberAddresses,
+        replica: Replica,
+    ) -> FabricNetwork {
+        FabricNetwork { fabric, addresses, replica }
     }
 }
 
@@ -78,6 +96,9 @@ impl RaftNetworkFactory<TypeConfig> for FabricNetwork {
             raft_id,
             member: member.clone(),
             addresses: self.addresses.clone(),
+            replica: self.replica.clone(),
+            has_accepted: false,
+            has_warned: false,
         }
     }
 }
@@ -116,6 +137,27 @@ impl PeerNetwork {
         Peer { node, disk: DiskId(self.raft_id), address: fabric_address }
     }
 
+    /// Returns the highest index that the member has acknowledged to the leader with this vote.
+    ///
+    /// Returns `None` if the member needs a snapshot, because openraft may remove acknowledged
+    /// entries before it installs one.
+    fn acknowledged_index(&self, vote: RaftVote) -> Option<u64> {
+        let metrics = self.addresses.get()?.borrow_watched();
+        let matched = (*metrics.replication.as_ref()?.get(&self.raft_id)?)?;
+        let needs_snapshot = metrics.purged.is_some_and(|purged| purged.index > matched.index);
+        if metrics.vote == vote && !needs_snapshot { Some(matched.index) } else { None }
+    }
+
+    /// Returns the error for a member that lacks an entry which it has acknowledged. A member of
+    /// release 0.8 does not stop then, and openraft would repeat its request without a pause.
+    fn on_reverted(&mut self, index: u64) -> RaftRpcError {
+        let problem = "a node's log has gone backwards: start it with an empty data directory";
+        if !std::mem::replace(&mut self.has_warned, true) {
+            warn!(node = %self.member.node, index, "{problem}");
+        }
+        RPCError::Unreachable(Unreachable::new(&std::io::Error::other(problem)))
+    }
+
     /// Puts the receiver's raft ID in front of a request.
     fn with_raft_id(&self, request: &[u8]) -> Bytes {
         let mut addressed = BytesMut::with_capacity(8 + request.len());
@@ -134,8 +176,9 @@ impl PeerNetwork {
         let read_error = |error: &std::io::Error| StreamingError::Network(NetworkError::new(error));
 
         let Snapshot { meta, snapshot: file } = snapshot;
-        let request = SnapshotRequest { vote, meta, bytes: file.bytes() };
-        let header = self.with_raft_id(&request.to_bytes());
+        let mut request = SnapshotRequest { vote, meta, bytes: file.bytes() }.to_message();
+        request.history = Some(self.replica.read_history(DigestHistory::to_message));
+        let header = self.with_raft_id(&request.encode_to_vec());
         let mut upload = self
             .fabric
             .open_upload(&self.peer(), Method::Snapshot as u8, header, SNAPSHOT_TIMEOUT)
@@ -164,11 +207,31 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         request: AppendRequest,
         _option: RPCOption,
     ) -> Result<AppendResponse, RaftRpcError> {
-        let response = self.send(Method::Append, request.to_bytes(), RESPONSE_TIMEOUT).await?;
+        let has_accepted = std::mem::take(&mut self.has_accepted);
+        let history = self.replica.read_history(|history| {
+            if has_accepted { history.latest().to_message() } else { history.to_message() }
+        });
+        let acknowledged_index = self.acknowledged_index(request.vote);
+        let message = RaftAppendRequest {
+            history: Some(history),
+            acknowledged_index,
+            ..request.to_message()
+        };
+
+        let encoded = message.encode_to_vec().into();
+        let response = self.send(Method::Append, encoded, RESPONSE_TIMEOUT).await?;
         let response =
             RaftAppendResponse::decode(response).map_err(|error| NetworkError::new(&error))?;
-        Ok(append_response_from_message(&request, response)
-            .map_err(|error| NetworkError::new(&error))?)
+        let response = append_response_from_message(&request, response)
+            .map_err(|error| NetworkError::new(&error))?;
+
+        if let Err(AppendError::Conflict { log_id, .. }) = &response
+            && Some(log_id.index) <= acknowledged_index
+        {
+            return Err(self.on_reverted(log_id.index));
+        }
+        self.has_accepted = response.is_ok();
+        Ok(response)
     }
 
     async fn vote(

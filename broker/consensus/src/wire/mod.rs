@@ -8,6 +8,7 @@
 mod assignments;
 mod bans;
 pub(crate) mod deployments;
+mod digests;
 mod directory;
 mod gap_marks;
 mod members;

@@ -23,11 +23,13 @@ impl Wire for AppendRequest {
             previous: to_optional(prev_log_id.as_ref()),
             entries: entries.iter().map(Wire::to_message).collect(),
             committed: to_optional(leader_commit.as_ref()),
+            // The other fields are for `LogGuard`, and no part of Raft's request.
+            ..Default::default()
         }
     }
 
     fn from_message(message: proto::RaftAppendRequest) -> Result<AppendRequest, WireError> {
-        let proto::RaftAppendRequest { vote, previous, entries, committed } = message;
+        let proto::RaftAppendRequest { vote, previous, entries, committed, .. } = message;
         Ok(AppendRequest {
             vote: required::<Self, _>("vote", vote)?,
             prev_log_id: optional(previous)?,
@@ -228,11 +230,12 @@ impl Wire for SnapshotRequest {
             vote: Some(vote.to_message()),
             meta: Some(meta.to_message()),
             bytes: *bytes,
+            history: None,
         }
     }
 
     fn from_message(message: proto::RaftSnapshotRequest) -> Result<SnapshotRequest, WireError> {
-        let proto::RaftSnapshotRequest { vote, meta, bytes } = message;
+        let proto::RaftSnapshotRequest { vote, meta, bytes, history: _ } = message;
         let vote = required::<Self, _>("vote", vote)?;
         Ok(SnapshotRequest { vote, meta: required::<Self, _>("meta", meta)?, bytes })
     }

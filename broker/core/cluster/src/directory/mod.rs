@@ -39,6 +39,7 @@
 
 pub mod assignments;
 pub(crate) mod command;
+pub mod digests;
 pub(crate) mod entries;
 pub mod gaps;
 pub mod orphan_scan;

@@ -20,10 +20,12 @@
 //! * A node that an operator removes leaves the group whatever its state is.
 
 pub mod candidates;
+pub mod disagreement;
 pub mod election_timer;
 pub mod group;
 pub mod pacing;
 pub mod promotions;
+pub mod search;
 pub mod zones;
 
 use std::cmp::Reverse;

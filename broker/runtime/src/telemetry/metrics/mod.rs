@@ -129,6 +129,8 @@ pub struct DirectoryMetrics {
     pub voters: Gauge,
     pub is_ready: Gauge,
     pub protocol_version: Gauge,
+    pub deployments_digest: Gauge,
+    pub bans_digest: Gauge,
 }
 
 /// Metrics of a node's graceful shutdown.
@@ -459,6 +461,16 @@ impl DirectoryMetrics {
             protocol_version: registry.gauge(
                 "posthorn_protocol_version",
                 "The protocol version that the cluster uses, as far as this node knows.",
+            ),
+            deployments_digest: registry.gauge(
+                "posthorn_deployments_digest",
+                "A hash of this node's copy of the deployments. It is the same at all nodes that \
+                 have caught up.",
+            ),
+            bans_digest: registry.gauge(
+                "posthorn_bans_digest",
+                "A hash of this node's copy of the bans. It is the same at all nodes that have \
+                 caught up.",
             ),
         }
     }
