@@ -29,6 +29,7 @@ mod loading;
 pub mod node;
 pub mod output;
 pub mod parsing;
+pub mod releases;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -22,6 +22,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use hyper::header::{HeaderName, HeaderValue};
 use posthorn_auth::origin::{NotAnOriginRule, OriginRule};
+use posthorn_config::releases::Release;
 use posthorn_fabric::{PROTOCOL_VERSIONS, ProtocolVersions};
 use posthorn_runtime::telemetry::Streams;
 use posthorn_types::ids::{ClusterName, NotAClusterName};
@@ -86,6 +87,10 @@ enum Command {
         /// `cell`, `url`, `is_retired`.
         #[arg(long)]
         json: bool,
+        /// Also name the settings that this earlier release, such as 0.8.0, would reject (errors) or
+        /// serve differently (warnings).
+        #[arg(long, value_name = "RELEASE")]
+        for_release: Option<Release>,
     },
     /// Convert an API of AWS API Gateway to an API definition file.
     ///
@@ -384,7 +389,9 @@ pub fn run() -> ExitCode {
             Command::Init(arguments) => init::init(&arguments),
             Command::Secret => secret::secret(),
             Command::Token(arguments) => token::token(&arguments),
-            Command::Check { config, json } => check::check(&config, json),
+            Command::Check { config, json, for_release } => {
+                check::check(&config, for_release, json)
+            }
             Command::Import(arguments) => import::import(&arguments),
             Command::Deployment(command) => deployments::run(command).await,
             Command::Config(command) => config::run(&command),

@@ -23,6 +23,7 @@ values:
   dir: certs
   folder: pages
   shell: bash
+  for_release: 0.8.0
   definitions: "0000000000000000"
   timeout_s: "0"
   user: nobody

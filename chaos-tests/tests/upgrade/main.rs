@@ -2,6 +2,8 @@
 //! of the repository, and the programs that `.ci/test` installs.
 
 mod data;
+mod for_release;
 mod libraries;
+mod restores;
 mod rolling;
 mod stage_settings;

@@ -129,7 +129,7 @@ fn warn_of_ignored_in(
 
 /// Returns the subschema for the member `name` of the object that `part` describes. The object may
 /// have fixed keys, or names that the user chooses.
-fn member_schema<'s>(part: &'s Value, name: &str) -> &'s Value {
+pub(crate) fn member_schema<'s>(part: &'s Value, name: &str) -> &'s Value {
     part["properties"].get(name).unwrap_or(&part["additionalProperties"])
 }
 

@@ -1,0 +1,334 @@
+//! Finds the settings that an earlier release would reject or serve differently, for an operator
+//! who wants to go back to that release.
+//!
+//! No list of new settings exists that could be incomplete. The folder `releases` has the JSON
+//! Schema of each release, as its `posthorn config schema` prints it. A file is compared with both
+//! that schema and today's. Only their differences are reported, so a spelling that neither schema
+//! lists is not.
+//!
+//! A schema does not describe the syntax of templates and regular expressions. An API that has
+//! these gets one warning.
+
+use std::path::Path;
+use std::str::FromStr;
+
+use serde_json::{Value, json};
+
+use crate::deployed::{Document, Export};
+use crate::output::schema;
+use crate::parsing::error::ConfigError;
+use crate::parsing::source::{self, FileTexts};
+
+const RELEASES: [Release; 2] = [
+    Release { name: "0.7.0", schema: include_str!("releases/0.7.0.json") },
+    Release { name: "0.8.0", schema: include_str!("releases/0.8.0.json") },
+];
+
+/// The setting that keeps the way back open, so that it must not be removed early.
+const HOLD_KEY: &str = "cluster.protocol_version_max";
+
+/// An earlier release whose settings are known.
+#[derive(Debug, Clone, Copy)]
+pub struct Release {
+    name: &'static str,
+    /// The JSON Schema of a node's configuration. An API file has a subset of its sections.
+    schema: &'static str,
+}
+
+/// The text is not the name of a [`Release`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected one of these releases: {}", RELEASES.map(|release| release.name).join(", "))]
+pub struct UnknownRelease;
+
+/// What a release would make of a file.
+#[derive(Debug, Default)]
+pub struct Incompatibilities {
+    /// The settings that it would reject.
+    pub errors: Vec<ConfigError>,
+    /// The settings that it would accept, but may serve differently.
+    pub warnings: Vec<ConfigError>,
+}
+
+/// Compares files with the schemas of one release and of today.
+struct Comparison {
+    release: &'static str,
+    old_root: Value,
+    found: Incompatibilities,
+}
+
+/// A setting that today's schema allows, and the old one does not.
+
+struct Difference {
+    key: String,
+    kind: DifferenceKind,
+}
+
+enum DifferenceKind {
+    NewSetting,
+    /// A new choice of a setting that has a fixed list of values.
+    NewValue(String),
+    /// A setting is omitted that has become optional.
+    Omitted,
+}
+
+impl FromStr for Release {
+    type Err = UnknownRelease;
+
+    fn from_str(name: &str) -> Result<Release, UnknownRelease> {
+        RELEASES.into_iter().find(|release| release.name == name).ok_or(UnknownRelease)
+    }
+}
+
+impl Release {
+    /// Checks an export, an API file, a folder of API files, or a node's configuration with its
+    /// environment variables and `api_files`. The file must be valid for today's release.
+    pub fn check(self, path: &Path) -> Incompatibilities {
+        let old_root = serde_json::from_str(self.schema).expect("a release's schema is JSON");
+        let mut comparison =
+            Comparison { release: self.name, old_root, found: Incompatibilities::default() };
+        if let Ok(export) = Export::read(path) {
+            comparison.check_export(path, &export);
+        } else if crate::sections_of(path).iter().any(|section| section == "node") {
+            comparison.check_node(path);
+        } else {
+            comparison.check_api_files(path);
+        }
+        comparison.found
+    }
+}
+
+impl Comparison {
+    fn check_node(&mut self, file: &Path) {
+        let environment: Vec<_> = std::env::vars().collect();
+        let tree = self.check_file(file, &environment);
+        let folder = file.parent().unwrap_or(Path::new(""));
+        for entry in tree["api_files"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+            self.check_api_files(&folder.join(entry));
+        }
+    }
+
+    /// Checks an API file, or each in a folder.
+    fn check_api_files(&mut self, path: &Path) {
+        let files = match source::files_in(path) {
+            Some(listed) => listed.unwrap_or_default(),
+            None => vec![path.to_owned()],
+        };
+        for file in files {
+            self.check_file(&file, &[]);
+        }
+    }
+
+    /// Checks one YAML file with the variables that override it, and returns its content.
+    fn check_file(&mut self, file: &Path, environment: &[(String, String)]) -> Value {
+        // The ordinary check has already reported the errors of reading.
+        let (tree, _) = source::noting_files(FileTexts::default(), || {
+            source::read::<Value>(file, environment, &drop)
+        });
+        let tree = tree.unwrap_or_default();
+
+        for Difference { key, kind } in self.differences(&tree) {
+            let advice = match kind {
+                DifferenceKind::Omitted => "add it",
+                DifferenceKind::NewSetting if key == HOLD_KEY => {
+                    "remove it from each node only when that node goes back"
+                }
+                DifferenceKind::NewSetting | DifferenceKind::NewValue(_) => "remove it",
+            };
+            let rule = format!("{}: {advice}", self.describe(&kind));
+            let error = match source::variable_for(environment, &key) {
+                Some(_) => ConfigError::new(Path::new("environment"), &key, rule),
+                None => source::with_location(ConfigError::new(file, &key, rule)),
+            };
+            self.found.errors.push(error);
+        }
+        for warning in self.syntax_warnings(file, &tree) {
+            self.found.warnings.push(source::with_location(warning));
+        }
+        tree
+    }
+
+    /// Checks the current deployment of each stage.
+    fn check_export(&mut self, file: &Path, export: &Export) {
+        for exported in &export.stages {
+            let text = exported.document.to_string();
+            let Some(document) = Document::stored(&exported.api_id, Document::FORMAT, &text) else {
+                continue;
+            };
+            let document = document.for_stage(&exported.stage);
+            let stage = format!("{}/{}", exported.api_id, exported.stage);
+
+            // The old release reads the stored form, in which some new settings are only tags.
+            let tree = json!({ "apis": { &exported.api_id: document.api() } });
+            let rejected =
+                self.differences(&Document::to_stored_tree(&exported.api_id, tree.clone()));
+            for Difference { key, kind } in &rejected {
+                let cause = self.describe(kind);
+                let rule = format!("{cause}, and responds with 503 for {stage}: deploy a change");
+                self.found.errors.push(ConfigError::new(file, key, rule));
+            }
+            for Difference { key, kind } in self.differences(&tree) {
+                if rejected.iter().all(|difference| difference.key != key) {
+                    let rule = format!("{}, and serves {stage} without it", self.describe(&kind));
+                    self.found.warnings.push(ConfigError::new(file, &key, rule));
+                }
+            }
+
+            // The stages of one API often have the same document.
+            for warning in self.syntax_warnings(file, &tree) {
+                if self.found.warnings.iter().all(|earlier| earlier.key != warning.key) {
+                    self.found.warnings.push(warning);
+                }
+            }
+        }
+    }
+
+    fn describe(&self, kind: &DifferenceKind) -> String {
+        let release = self.release;
+        match kind {
+            DifferenceKind::NewSetting => format!("release {release} does not know this setting"),
+            DifferenceKind::NewValue(value) => format!("release {release} does not know `{value}`"),
+            DifferenceKind::Omitted => format!("release {release} requires this setting"),
+        }
+    }
+
+    /// Returns a warning for each API that has templates or may have regular expressions.
+    fn syntax_warnings(&self, file: &Path, tree: &Value) -> Vec<ConfigError> {
+        let mut warnings = Vec::new();
+        for (id, api) in members(&tree["apis"]) {
+            if members(&api["models"]).next().is_some() || has_template_or_pattern(api) {
+                let rule = format!(
+                    "release {} knows less of the syntax of templates and regular expressions, and \
+                     a missing value is null there: also run that release's `posthorn check`, and \
+                     test this API with it",
+                    self.release
+                );
+                warnings.push(ConfigError::new(file, &format!("apis.{id}"), rule));
+            }
+        }
+        warnings
+    }
+
+    fn differences(&self, tree: &Value) -> Vec<Difference> {
+        let mut found = Vec::new();
+        self.compare("", tree, &self.old_root, &schema::NODE, &mut found);
+        found
+    }
+
+    /// Adds the differences within `value` to `found`. `key` is the path of `value`. `old` and `new`
+    /// are the parts of the two schemas that describe it.
+    fn compare(
+        &self,
+        key: &str,
+        value: &Value,
+        old: &Value,
+        new: &Value,
+        found: &mut Vec<Difference>,
+    ) {
+        let old = schema::resolve(&self.old_root, old);
+        let new = schema::resolve(&schema::NODE, new);
+        let key_of = |name: &str| format!("{key}.{name}").trim_start_matches('.').to_owned();
+        match value {
+            Value::Object(section) => {
+                for (name, member) in section {
+                    let key = key_of(name);
+                    let is_known = |part: &Value| part["properties"].get(name).is_some();
+                    if is_known(new) && !is_known(old) {
+                        found.push(Difference { key, kind: DifferenceKind::NewSetting });
+                        continue;
+                    }
+                    let old_member = schema::member_schema(old, name);
+                    self.compare(&key, member, old_member, schema::member_schema(new, name), found);
+                }
+                for name in required(old) {
+                    if value[name].is_null() && required(new).all(|other| other != name) {
+                        found.push(Difference { key: key_of(name), kind: DifferenceKind::Omitted });
+                    }
+                }
+            }
+            Value::Array(items) => {
+                for (index, item) in items.iter().enumerate() {
+                    let key = format!("{key}[{index}]");
+                    self.compare(&key, item, &old["items"], &new["items"], found);
+                }
+            }
+            Value::Bool(_) | Value::Number(_) | Value::String(_) => {
+                if is_choice(new, value) && !is_choice(old, value) {
+                    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                    let kind = DifferenceKind::NewValue(text);
+                    found.push(Difference { key: key.to_owned(), kind });
+                }
+            }
+            Value::Null => (),
+        }
+    }
+}
+
+/// Whether a part of a schema names `value` as one of its fixed values.
+fn is_choice(part: &Value, value: &Value) -> bool {
+    let list = |keyword: &str| part[keyword].as_array().into_iter().flatten();
+    part["const"] == *value
+        || list("enum").any(|choice| choice == value)
+        || list("oneOf").chain(list("anyOf")).any(|alternative| is_choice(alternative, value))
+}
+
+/// Iterates over the members of an object. Any other value has none.
+fn members(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    value.as_object().into_iter().flatten()
+}
+
+/// The names of the settings that a section must have.
+fn required(part: &Value) -> impl Iterator<Item = &str> {
+    part["required"].as_array().into_iter().flatten().filter_map(Value::as_str)
+}
+
+/// Whether a part of an API has a template that is not constant, or selects an integration's
+/// response by a regular expression.
+fn has_template_or_pattern(part: &Value) -> bool {
+    members(part).any(|(name, member)| match name.as_str() {
+        "request_templates" | "response_templates" => members(member)
+            .any(|(_, template)| template.as_str().is_some_and(|text| text.contains(['$', '#']))),
+        "integration_responses" if members(member).any(|(key, _)| key.starts_with('/')) => true,
+        _ => has_template_or_pattern(member),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `compare` finds new settings, new choices, and settings that have become optional. It needs
+    /// more code if a setting gets another type or a wider range.
+    #[test]
+    fn the_schemas_differ_only_in_ways_that_are_found() {
+        for release in RELEASES {
+            let old_root: Value = release.schema.parse().unwrap();
+            let mut unnoticed = Vec::new();
+            list_unnoticed("", &old_root, &old_root, &schema::NODE, &mut unnoticed);
+            assert_eq!(unnoticed, [""; 0], "release {}", release.name);
+        }
+    }
+
+    fn list_unnoticed(key: &str, root: &Value, old: &Value, new: &Value, found: &mut Vec<String>) {
+        let old = schema::resolve(root, old);
+        let new = schema::resolve(&schema::NODE, new);
+        if !old.is_object() || !new.is_object() {
+            return;
+        }
+
+        // A setting that has become optional also accepts null.
+        let types = |part: &Value| match &part["type"] {
+            Value::Array(types) => types.iter().filter(|name| *name != "null").cloned().collect(),
+            single => vec![single.clone()],
+        };
+        let limits = ["format", "minimum", "maximum", "maxLength", "anyOf"];
+        if types(old) != types(new) || limits.iter().any(|limit| old[limit] != new[limit]) {
+            found.push(key.to_owned());
+        }
+        for (name, part) in members(&old["properties"]) {
+            list_unnoticed(&format!("{key}.{name}"), root, part, &new["properties"][name], found);
+        }
+        for inner in ["items", "additionalProperties"] {
+            list_unnoticed(&format!("{key}.*"), root, &old[inner], &new[inner], found);
+        }
+    }
+}
