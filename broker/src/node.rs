@@ -626,6 +626,12 @@ fn egress_policy(
     EgressPolicy::new(denied, own_listeners, connections_max).with(tls, ForwardProxy::from_env())
 }
 
+// The configuration cannot depend on the fabric, so it repeats this number.
+const _: () = assert!(
+    posthorn_config::node::ClusterSettings::PROTOCOL_VERSION_LATEST
+        == posthorn_fabric::PROTOCOL_VERSIONS.max
+);
+
 fn fabric_settings(config: &Config, versions: ProtocolVersions) -> FabricSettings {
     let fabric = &config.fabric;
     let files = fabric_files(config);
@@ -637,6 +643,7 @@ fn fabric_settings(config: &Config, versions: ProtocolVersions) -> FabricSetting
         // port.
         names_may_be_translated: std::env::var_os("KUBERNETES_SERVICE_HOST").is_some(),
         versions,
+        version_held: config.cluster.protocol_version_max,
         generation: config.cluster.generation,
         cell: config.cell_id(),
         keep_alive: fabric.keep_alive_ms.0,

@@ -137,6 +137,7 @@ impl FabricCommon {
             disk: self.disk.get().copied().unwrap_or(DiskId(0)),
             process: self.process_id,
             versions: self.settings.versions,
+            version_held: self.settings.version_held,
         }
     }
 

@@ -218,8 +218,8 @@ impl Fabric {
         self.common.contacts.addresses(NodeId(0)..=NodeId(u32::MAX))
     }
 
-    /// Returns the protocol versions that a peer has named on its latest connection with this
-    /// process, whichever side has dialed.
+    /// Returns the protocol versions that a peer accepts for the cluster, according to its latest
+    /// connection with this process, whichever side has dialed.
     pub fn versions_of(&self, node: NodeId, disk: DiskId) -> Option<ProtocolVersions> {
         self.common.contacts.versions(node, disk)
     }

@@ -37,6 +37,8 @@ pub struct FabricSettings {
     pub software: String,
     /// The protocol versions that this node supports.
     pub versions: ProtocolVersions,
+    /// The version beyond which the leader must not raise the cluster, if there is one.
+    pub version_held: Option<u32>,
     /// How often the dialer of an idle connection sends a keep-alive.
     pub keep_alive: Duration,
     /// A connection is lost if nothing was received for this long.
@@ -138,6 +140,7 @@ impl FabricSettings {
             files,
             software: concat!("posthorn ", env!("CARGO_PKG_VERSION")).to_owned(),
             versions: PROTOCOL_VERSIONS,
+            version_held: None,
             keep_alive: Duration::from_secs(1),
             idle_timeout: Duration::from_secs(5),
             unused_max: Duration::from_secs(10),

@@ -4,8 +4,8 @@
 use nix::sys::signal::Signal;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::eventually;
 use posthorn_chaos::process::Launch;
+use posthorn_chaos::{commands, eventually};
 use tonic::Code;
 
 const EXIT_STORE: Option<i32> = Some(6);
@@ -87,6 +87,69 @@ async fn a_cluster_can_be_downgraded_until_all_nodes_are_upgraded() {
     cluster.set_launch(1, speaking(LATER));
     cluster.bring_up([1]).await;
     assert_whole(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_node_holds_the_version_also_while_it_is_down_but_cannot_lower_it() {
+    // The lowest value counts, from the first start on. Node 0 forms the cluster, and has none.
+    let mut cluster = Cluster::of(3).steady().prepare();
+    cluster.set_launch(1, holding("6"));
+    cluster.set_launch(2, holding("5"));
+    cluster.bring_up(0..3).await;
+    assert_version_stays(&cluster, 5.0).await;
+
+    terminate(&mut cluster, 2).await;
+    assert_version_stays(&cluster, 5.0).await;
+    cluster.set_launch(2, Launch::default());
+    cluster.bring_up([2]).await;
+    assert_version_stays(&cluster, 6.0).await;
+    let status = status_text(&cluster).await;
+    let expected = "protocol version 6: the way back is open to 0.7.0, and no further\n  it closes \
+                    when you raise or remove `cluster.protocol_version_max` at node 1, or when \
+                    only nodes 0, 2 would remain in the cluster\n";
+    assert!(status.contains(expected), "{status}");
+
+    // A node with a lower value still joins, with its own disk and with a new one.
+    cluster.set_launch(2, holding("5"));
+    for has_new_disk in [false, true] {
+        terminate(&mut cluster, 2).await;
+        if has_new_disk {
+            std::fs::remove_dir_all(cluster.data_dir(2)).unwrap();
+        }
+        cluster.bring_up([2]).await;
+        cluster.await_metric(2, "posthorn_protocol_version", 6.0).await;
+    }
+    cluster.await_log(2, "cannot lower the cluster's version").await;
+    let status = status_text(&cluster).await;
+    assert!(status.contains("is lower at node 2, but the version is never lowered"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_value_that_would_hold_nothing_is_rejected() {
+    let mut cluster = Cluster::of(1).prepare();
+    for value in ["0", "70", "0.7.0", ""] {
+        cluster.set_launch(0, holding(value));
+        let (code, error) = cluster.start_expecting_exit(0).await;
+        assert_eq!(code, Some(2), "{value}: {error}");
+        assert!(error.contains("cluster.protocol_version_max: "), "{value}: {error}");
+    }
+}
+
+/// Checks that the running nodes reach a version, and keep it while the leader has time to raise it.
+async fn assert_version_stays(cluster: &Cluster, version: f64) {
+    for node in cluster.running() {
+        cluster.await_metric(node, "posthorn_protocol_version", version).await;
+    }
+    cluster.await_renewals(3).await;
+    assert_eq!(version_of(cluster, cluster.leader().await).await, version);
+}
+
+async fn status_text(cluster: &Cluster) -> String {
+    commands::output_of(&cluster.node(0).at("api").to_string(), "cluster status").await
+}
+
+fn holding(version: &str) -> Launch {
+    vec![("POSTHORN_CLUSTER__PROTOCOL_VERSION_MAX".to_owned(), version.to_owned())].into()
 }
 
 /// Checks that clients of each node receive posts through all nodes, and get replies to their messages.

@@ -114,6 +114,18 @@ async fn nodes_restart_for_settings_that_they_do_not_reload() {
 }
 
 #[tokio::test]
+async fn the_held_protocol_version_changes_with_the_image_of_each_pod() {
+    let plain = Release::with("replicas=3").await;
+    let held = Release::with("config.cluster.protocol_version_max=6").await;
+    assert_eq!(held.config(), plain.config(), "the old release would reject the setting");
+    let variable = json!({ "name": "POSTHORN_CLUSTER__PROTOCOL_VERSION_MAX", "value": "6" });
+    for pod in held.pods() {
+        assert!(pod["spec"]["containers"][0]["env"].as_array().unwrap().contains(&variable));
+    }
+    assert!(!plain.object("StatefulSet").to_string().contains("PROTOCOL_VERSION_MAX"));
+}
+
+#[tokio::test]
 async fn the_nodes_and_the_validation_get_the_config_maps_of_all_teams() {
     let release = Release::with("apiConfigMaps={chat,shop},config.api_files={own.yaml}").await;
     let folders = ["own.yaml", "/etc/posthorn-apis/chat", "/etc/posthorn-apis/shop"];
@@ -242,7 +254,8 @@ async fn the_autoscaler_cannot_shrink_a_cluster_out_of_its_quorum() {
         (4, 5, five, None),
     ] {
         let range = format!("autoscaling.minReplicas={least},autoscaling.maxReplicas={most}");
-        let settings = format!("autoscaling.enabled=true,cluster.initialVoters=1,{range},{settings}");
+        let settings =
+            format!("autoscaling.enabled=true,cluster.initialVoters=1,{range},{settings}");
         let mut helm = kubernetes.command("helm");
         helm.arg("template").arg(deploy("helm/posthorn")).args(["--set", &settings]);
         helm.arg("--values").arg(deploy("kubernetes/values.yaml"));

@@ -80,6 +80,12 @@ pub struct ClusterSettings {
     /// other generations.
     #[serde(default)]
     pub generation: u32,
+    /// Keeps the cluster from moving to a later protocol version than this, so that you can
+    /// [undo an upgrade](upgrading.md#downgrading). It never lowers the version. Default: the
+    /// cluster moves to the latest version that all nodes support.
+    #[schemars(range(min = 1, max = ClusterSettings::PROTOCOL_VERSION_LATEST))]
+    #[schemars(extend("x-blank" = Blank::Unsafe("an upgrade could not be undone")))]
+    pub protocol_version_max: Option<u32>,
     /// How long a `$disconnect` call is retried if its backend does not respond, or if the node
     /// does not know its stage. Then the call is dropped, counted and logged.
     #[serde(default = "defaults::disconnect_retry_max_s")]
@@ -99,6 +105,9 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
+    /// The latest protocol version that this release supports.
+    pub const PROTOCOL_VERSION_LATEST: u32 = 7;
+
     /// Returns the folder in which a node keeps the data of this `generation`.
     pub fn folder_in(&self, data_dir: &Path) -> PathBuf {
         match self.generation {

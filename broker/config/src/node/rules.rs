@@ -69,6 +69,13 @@ impl Config {
             ),
         ];
         report(findings, &rules);
+
+        // A higher value would hold nothing, so a typo would make an upgrade final.
+        let latest = ClusterSettings::PROTOCOL_VERSION_LATEST;
+        if self.cluster.protocol_version_max.is_some_and(|max| !(1..=latest).contains(&max)) {
+            let message = format!("must be a protocol version from 1 to {latest}");
+            findings.error(Fault::new("cluster.protocol_version_max", message));
+        }
     }
 
     /// Checks all rules, and records errors and warnings in `findings`, which must be for the whole

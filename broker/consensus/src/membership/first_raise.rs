@@ -54,13 +54,13 @@ impl FirstRaise {
         self.replica.read(Directory::epoch) > 0
     }
 
-    /// Returns the highest version that every member supports. `None` if this node has not met all
-    /// of them.
+    /// Returns the highest version that every member supports and does not hold back. `None` if
+    /// this node has not met all of them.
     fn supported_by_all(&self) -> Option<u32> {
         let local = self.fabric.identity();
         let membership = self.raft.metrics().borrow_watched().membership_config.clone();
 
-        let mut version = local.versions.max;
+        let mut version = local.accepted_versions().max;
         for (raft_id, member) in membership.membership().nodes() {
             if *raft_id != local.disk.0 {
                 let supported = self.fabric.versions_of(member.node, DiskId(*raft_id))?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_base::draining::DrainProgress;
+use posthorn_cluster::directory::Directory;
 use posthorn_cluster::drain::ShutdownPhase;
 use posthorn_consensus::NotReady;
 use posthorn_proto::v1::{Drain, DrainPhase, MessageCounts, NodeState, NodeStatus};
@@ -44,7 +45,8 @@ impl Operator {
         let raft = self.consensus.raft_status();
         let not_ready = self.not_ready();
         let run = self.consensus.lease().run();
-        let versions = self.fabric.identity().versions;
+        let identity = self.fabric.identity();
+        let protocol_version = self.consensus.replica().read(Directory::version);
         let metrics = &self.engine.metrics().edge;
         let uptime_ms = self.started_at.elapsed().as_millis();
         let (deployments_digest, deployment_problems) = self.deployer.serving().status();
@@ -72,8 +74,11 @@ impl Operator {
             connections: self.engine.connections() as u64,
             disconnects_under_way: self.engine.disconnects_under_way() as u64,
             software: self.fabric.software().to_owned(),
-            protocol_version_min: versions.min,
-            protocol_version_max: versions.max,
+            protocol_version_min: identity.versions.min,
+            protocol_version_max: identity.versions.max,
+            // The replica of a node that has not joined yet may still be empty.
+            protocol_version: run.map(|_| protocol_version),
+            protocol_version_held: identity.version_held,
             uptime_ms: u64::try_from(uptime_ms).unwrap_or(u64::MAX),
             drain: self.engine.draining().progress().map(encode_drain),
             messages_received: metrics.messages_received.total(),

@@ -41,6 +41,9 @@ pub struct PeerIdentity {
     pub process: u64,
     /// The protocol versions that it supports.
     pub versions: ProtocolVersions,
+    /// Its setting `cluster.protocol_version_max`. It only keeps the leader from raising the
+    /// version, so the peer can still join a cluster that already uses a later one.
+    pub version_held: Option<u32>,
 }
 
 /// The data that this node sends in its introduction.
@@ -67,6 +70,15 @@ pub(crate) struct Negotiated {
     pub(crate) cluster: Option<ClusterId>,
     /// The name of the peer's release.
     pub(crate) software: String,
+}
+
+impl PeerIdentity {
+    /// Returns the versions to which this node lets the leader raise the cluster.
+    pub fn accepted_versions(&self) -> ProtocolVersions {
+        let ProtocolVersions { min, max } = self.versions;
+        let max = self.version_held.map_or(max, |held| held.max(min).min(max));
+        ProtocolVersions { min, max }
+    }
 }
 
 impl ProtocolVersions {
@@ -117,6 +129,7 @@ impl Introduction {
         Hello {
             version_min: self.identity.versions.min,
             version_max: self.identity.versions.max,
+            version_held: self.identity.version_held,
             node: self.identity.node.0,
             process: self.identity.process,
             cluster_id: self.cluster.map(|id| id.to_vec()).unwrap_or_default().into(),
@@ -137,6 +150,7 @@ impl Introduction {
         let Hello {
             version_min,
             version_max,
+            version_held,
             node,
             process,
             cluster_id,
@@ -201,7 +215,7 @@ impl Introduction {
 
         let software = software.chars().take(SOFTWARE_CHARS_MAX).collect();
         let disk = DiskId(disk);
-        let peer = PeerIdentity { node: certified, disk, process, versions: theirs };
+        let peer = PeerIdentity { node: certified, disk, process, versions: theirs, version_held };
         Ok(Negotiated { version, peer, cluster, software })
     }
 }
@@ -301,6 +315,7 @@ mod tests {
                 disk: DiskId(1),
                 process: 11,
                 versions: ProtocolVersions { min, max },
+                version_held: None,
             },
             cluster: None,
             generation: 0,

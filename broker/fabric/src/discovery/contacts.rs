@@ -28,7 +28,7 @@ pub(crate) struct Contact {
     /// The random ID of the peer's process.
     pub(crate) process: u64,
     pub(crate) address: SocketAddr,
-    /// The protocol versions that the process supports.
+    /// The protocol versions that the process accepts for the cluster.
     versions: ProtocolVersions,
 }
 
@@ -40,7 +40,8 @@ impl Contacts {
     /// Records the address of a peer that has introduced itself on a new connection. Notifies the
     /// watchers if the contact has changed.
     pub(crate) fn on_met(&self, peer: &PeerIdentity, address: SocketAddr) {
-        let contact = Some(Contact { process: peer.process, address, versions: peer.versions });
+        let versions = peer.accepted_versions();
+        let contact = Some(Contact { process: peer.process, address, versions });
         let mut contacts = self.0.lock();
         if contacts.len() >= CONTACTS_MAX {
             contacts.retain(|_, contact| contact.receiver_count() > 0);
@@ -59,7 +60,7 @@ impl Contacts {
         self.0.lock().entry((node, disk)).or_default().subscribe()
     }
 
-    /// Returns the protocol versions that a peer has named in its last introduction.
+    /// Returns the protocol versions that a peer has accepted in its last introduction.
     pub(crate) fn versions(&self, node: NodeId, disk: DiskId) -> Option<ProtocolVersions> {
         self.0.lock().get(&(node, disk))?.borrow().map(|contact| contact.versions)
     }
@@ -83,7 +84,8 @@ mod tests {
         let watched = contacts.watch(NodeId(1), DiskId(0));
         for disk in 0..2 * CONTACTS_MAX as u64 {
             let (node, disk) = (NodeId(1), DiskId(disk));
-            let peer = PeerIdentity { node, disk, process: 7, versions: PROTOCOL_VERSIONS };
+            let versions = PROTOCOL_VERSIONS;
+            let peer = PeerIdentity { node, disk, process: 7, versions, version_held: None };
             contacts.on_met(&peer, ([127, 0, 0, 1], 7946).into());
         }
         assert!(contacts.0.lock().len() <= CONTACTS_MAX);

@@ -15,6 +15,7 @@ mod files;
 mod helm_test;
 mod links;
 mod wait;
+mod way_back;
 
 use std::fmt::Write as _;
 
@@ -35,8 +36,9 @@ const RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show nodes, leader, connections, pending $disconnect calls, links to other cells, and the
-    /// nodes whose definitions differ. Exit code 7: the cluster has no leader with a quorum.
+    /// Show nodes, leader, connections, pending $disconnect calls, links to other cells, the nodes
+    /// whose definitions differ, and the release to which you can go back. Exit code 7: the cluster
+    /// has no leader with a quorum.
     Status(StatusArguments),
     /// Show the settings in which the definitions of nodes differ. Exit code 1: some differ.
     ///
@@ -110,6 +112,7 @@ fn json_of(cluster: &Cluster) -> Value {
         "term": term,
         "connections": cluster.connections,
         "orphans": cluster.orphans,
+        "way_back": way_back::json_of(&cluster.nodes),
         "members": cluster.members.iter().map(member_json).collect::<Vec<_>>(),
         "runs": cluster.runs.iter().map(run_json).collect::<Vec<_>>(),
         "nodes": cluster.nodes.iter().map(node_json).collect::<Vec<_>>(),
@@ -163,6 +166,7 @@ fn node_json(node: &NodeStatus) -> Value {
             "software": node.software,
             "protocol_version_min": node.protocol_version_min,
             "protocol_version_max": node.protocol_version_max,
+            "protocol_version_held": node.protocol_version_held,
             "uptime_ms": node.uptime_ms,
             "cell": node.cell_id,
             "cell_links": node.cell_links.iter().map(links::json_of).collect::<Value>(),
@@ -239,7 +243,8 @@ fn text_of(cluster: &Cluster, is_coloured: bool) -> String {
         let _ = writeln!(text, "node {} is overloaded", node.node_id);
     }
 
-    let mut remarks = deployed::remarks(&cluster.nodes);
+    let mut remarks = way_back::remarks(&cluster.nodes);
+    remarks.extend(deployed::remarks(&cluster.nodes));
     remarks.extend(files::remarks(&cluster.nodes));
     if !remarks.is_empty() {
         let _ = writeln!(text, "\n{}", remarks.join("\n"));

@@ -119,6 +119,7 @@ errors:
   - null .stages.*.clients
   - null .tls.clients
   - null .crl_file
+  - null .protocol_version_max
   - null .cell
   - null .policy
   - null .user_claim

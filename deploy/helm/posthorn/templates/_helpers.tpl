@@ -172,6 +172,8 @@ The configuration of every node: the chart's settings, with `config` merged into
     "cert_file" "/etc/posthorn-fabric/node-{id}.pem"
     "key_file" "/etc/posthorn-fabric/node-{id}.key") }}
 {{- $config := mergeOverwrite $own (deepCopy .Values.config) }}
+{{- /* Pods get this setting from "posthorn.protocolVersionVariable". */}}
+{{- $_ := unset $config.cluster "protocol_version_max" }}
 {{- if (.Values.test).secretName }}
 {{- $config = mergeOverwrite (include "posthorn.testConfig" . | fromYaml) $config }}
 {{- end }}
@@ -195,6 +197,19 @@ The configuration of every node: the chart's settings, with `config` merged into
 {{- end }}
 {{- end }}
 {{- toYaml $config }}
+{{- end }}
+
+{{/*
+`config.cluster.protocol_version_max`, as an entry of a container's `env`. There it changes together with each pod's image,
+whereas the ConfigMap changes for all pods at once. So a restarted container of the old release never gets this setting, which
+it would reject, and one of the new release keeps it during a rollback.
+*/}}
+{{- define "posthorn.protocolVersionVariable" -}}
+{{- $version := (.Values.config.cluster | default dict).protocol_version_max }}
+{{- if not (kindIs "invalid" $version) -}}
+- name: POSTHORN_CLUSTER__PROTOCOL_VERSION_MAX
+  value: {{ quote $version }}
+{{- end }}
 {{- end }}
 
 {{/* The API and the principal of `helm test`. One key signs the tokens of its client and of its calls. */}}

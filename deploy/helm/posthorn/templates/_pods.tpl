@@ -40,6 +40,9 @@ containers:
       # A mistake in one team's ConfigMap must not prevent an upgrade, such as one that removes a token.
       - name: POSTHORN_SKIP_INVALID_API_FILES
         value: "true"
+      {{- with include "posthorn.protocolVersionVariable" .root }}
+      {{- . | nindent 6 }}
+      {{- end }}
       {{- with $values.extraEnv }}
       {{- toYaml . | nindent 6 }}
       {{- end }}
