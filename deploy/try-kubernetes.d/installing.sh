@@ -24,9 +24,16 @@ follow() (
     [ "$1" = test ] || set -- "$@" "${OPTIONS[@]}"
     command $HELM "$@"
   }
+  trap end_jobs EXIT
   cd "$CLONE" || exit
   eval "$commands"
 )
+
+# Ends what a block has left in the background, such as a port-forward. The program can be a child of the job's shell.
+end_jobs() {
+  local job
+  for job in $(jobs -p); do pkill -P "$job" || kill "$job" 2>/dev/null || true; done
+}
 
 # `call POD TOKEN_FILE ARGUMENT …` runs a command of posthorn at the API of that pod.
 call() { k exec -i "$1" -- posthorn "${@:3}" --token-file /dev/stdin <"$2"; }
