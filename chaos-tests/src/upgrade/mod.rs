@@ -15,6 +15,7 @@ mod stored_cell;
 mod stored_cluster;
 mod stored_deployments;
 mod stored_precedence;
+pub mod undo;
 mod values;
 
 use posthorn_auth::hash::Sha256;

@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use posthorn_chaos::releases::LAST;
+use posthorn_chaos::releases::{LAST, V0_7};
 use posthorn_chaos::upgrade::{
-    arrivals, cells, deployments, large_broadcasts, late_attempts, mixed_cells, roll,
+    arrivals, cells, deployments, large_broadcasts, late_attempts, mixed_cells, roll, undo,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,6 +60,17 @@ async fn cells_of_both_releases_catch_up_with_each_other() {
 #[tokio::test(flavor = "multi_thread")]
 async fn deployments_and_rollbacks_work_while_nodes_change_their_release() {
     deployments::roll(LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_finished_upgrade_from_the_last_release_can_be_undone() {
+    undo::there_and_back(LAST).await;
+}
+
+/// Release 0.7.0 is the last with an earlier protocol version.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_finished_upgrade_from_release_0_7_can_be_undone_until_the_version_is_raised() {
+    undo::there_and_back(V0_7).await;
 }
 
 #[test]
