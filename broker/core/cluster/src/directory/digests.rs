@@ -298,6 +298,7 @@ mod tests {
             stages: ["prod".into()].into(),
             authorship: Authorship::default(),
             quota: None,
+            is_restoring: false,
         };
         change(expected, DeploymentAction::Deploy(deploy))
     }
