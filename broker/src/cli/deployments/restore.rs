@@ -53,7 +53,7 @@ pub(super) async fn restore(arguments: &RestoreArguments) -> Result<(), Exit> {
         match restorer.restore(stage).await {
             Ok(()) => (),
             Err(exit @ (Exit::Unavailable | Exit::Unknown)) => {
-                print::hint("the restore is not finished: run the command again");
+                warn("the restore is not finished: run the command again");
                 return Err(exit);
             }
             // One team's stage must not keep the others down.
@@ -87,7 +87,7 @@ fn warn_of_omissions(export: &Export, cluster: &ListDeploymentsResponse) {
     warn(&format!("the restore leaves out {}, because {cause}", parts.join(", ")));
 }
 
-/// Prints a line of progress. With `--json`, standard output has only the changes of stages.
+/// Prints a line of progress. With `--json`, only a person at a terminal gets it.
 fn inform(arguments: &ChangeArguments, line: &str) {
     if arguments.json {
         print::hint(&print::plain(line));

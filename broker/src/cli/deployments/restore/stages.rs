@@ -13,12 +13,11 @@ use posthorn_proto::v1::{
     DeployRequest, DeployedStage, RestoredDeployment, RestoredStage, StageChange,
 };
 
-use super::inform;
+use crate::cli::Exit;
 use crate::cli::deployments::arguments::ChangeArguments;
 use crate::cli::deployments::change::CheckedChange;
 use crate::cli::deployments::service::DeploymentClient;
 use crate::cli::deployments::{fail, report, warn};
-use crate::cli::{Exit, print};
 
 /// Restores the stages of one export.
 pub(super) struct StageRestorer<'a> {
@@ -102,11 +101,11 @@ impl<'a> StageRestorer<'a> {
 
         let current = self.service.document(api_id, existing.deployment).await?;
         if Document::to_stored_tree(api_id, current) != *document {
-            warn(&format!("{api_id}/{stage} is kept, although it differs from the export"));
-            print::hint(&print::plain(&format!(
-                "to get the export's version, run `posthorn apis remove {api_id}/{stage}`, which \
-                 closes its connections, and restore again"
-            )));
+            warn(&format!(
+                "{api_id}/{stage} is kept, although it differs from the export. To get the \
+                 export's version, run `posthorn apis remove {api_id}/{stage}`, which closes its \
+                 connections, and restore again"
+            ));
         } else if !self.arguments.json {
             report(&format!("{api_id}/{stage} already has this document"));
         }
@@ -135,7 +134,12 @@ impl<'a> StageRestorer<'a> {
             let old = deployment.number;
             // 0 means that the deployment is left out, about which the node has warned.
             if new != old && new != 0 && self.reported.insert((api_id, old)) {
-                inform(self.arguments, &format!("{api_id}: deployment {old} is now {new}"));
+                let line = format!("{api_id}: deployment {old} is now {new}");
+                if self.arguments.json {
+                    warn(&line);
+                } else {
+                    report(&line);
+                }
             }
         }
     }

@@ -1,0 +1,243 @@
+//! `posthorn apis restore`: a cluster that has lost its disk behaves as before.
+
+use std::fs;
+use std::process::Stdio;
+
+use posthorn_auth::hash::Sha256;
+use posthorn_chaos::authorized;
+use posthorn_chaos::cells::TOKEN;
+use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::commands::CommandOutput;
+use posthorn_chaos::deployments::{DEPLOYER, Deployer, ask, document, granting, rejected, saying};
+use posthorn_chaos::management::ManagementClient;
+use posthorn_chaos::process::binary;
+use posthorn_chaos::within;
+use posthorn_proto::v1::deployment_service_client::DeploymentServiceClient;
+use posthorn_proto::v1::{DeployRequest, DeployedStage, RestoreBansRequest, RestoredStage};
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+const OPERATOR: &str = "restorer";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bans_histories_and_numbers_come_back_and_a_repetition_changes_nothing() {
+    let mut cluster = start().await;
+    let deployer = Deployer::at(&cluster, 0).await;
+    // The first deployment is in the history of no remaining stage.
+    deployer.send(to_stage("old", "zero")).await.unwrap();
+    for (stage, word) in [("prod", "one"), ("dev", "two"), ("prod", "three")] {
+        deployer.send(to_stage(stage, word)).await.unwrap();
+    }
+    for command in [
+        "bans block --api-id chat --stage old --user eve",
+        "bans block --api-id chat --stage dev --address 127.0.0.0/8 --note abuse",
+        "apis remove chat/old",
+        "apis export --output all.json",
+    ] {
+        succeed(&cluster, command).await;
+    }
+    let before = stored_state(&cluster).await;
+
+    lose_disk(&mut cluster).await;
+    let preview = succeed(&cluster, "apis restore all.json --dry-run").await;
+    assert!(preview.stdout.contains("generation 0") && preview.stdout.contains("2 bans would"));
+    assert_eq!(succeed(&cluster, "bans list --json").await.stdout, "{\"bans\":[]}\n");
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "503");
+
+    assert_eq!(succeed(&cluster, "apis restore all.json").await.stderr, "");
+    assert_eq!(stored_state(&cluster).await, before);
+    assert_eq!(ask(&cluster, 0, "/chat/dev").await, "403");
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "three");
+
+    let revision = Deployer::at(&cluster, 0).await.api("chat").await.revision;
+    succeed(&cluster, "apis restore all.json").await;
+    assert_eq!(Deployer::at(&cluster, 0).await.api("chat").await.revision, revision);
+
+    succeed(&cluster, "rollback chat/prod").await;
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "one");
+    let kept = succeed(&cluster, "apis restore all.json").await;
+    assert!(kept.stderr.contains("run `posthorn apis remove chat/prod`"), "{kept:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_operator_restores_bans_and_the_precedence_over_files() {
+    let mut cluster = start().await;
+    let deployer = Deployer::at(&cluster, 0).await;
+    deployer.deploy("chat", &saying("deployed")).await;
+    deployer.deploy("news", &json!({ "stages": { "live": {} } })).await;
+    succeed(&cluster, "bans block --api-id chat --stage prod --user eve").await;
+    succeed(&cluster, "apis export --output all.json").await;
+    let apis = json!({ "chat": saying("file"), "shop": { "stages": { "live": {} } } });
+    for (id, api) in apis.as_object().unwrap() {
+        let file = cluster.folder().join(format!("teams/{id}.yaml"));
+        fs::write(file, json!({ "apis": { id: api } }).to_string()).unwrap();
+    }
+    lose_disk(&mut cluster).await;
+    let backend = ManagementClient::new(cluster.node(0).at("api")).with_token(TOKEN);
+
+    let by_team = run(&cluster, DEPLOYER, "apis restore all.json").await;
+    assert!(by_team.stderr.contains("leaves out 1 ban"), "{by_team:?}");
+    assert!(by_team.code == 1 && by_team.stderr.contains("not restored: chat/prod\n"));
+    let restore = Some(RestoredStage { is_first: Some(true), ..RestoredStage::default() });
+    let forged = DeployRequest { restore, ..document("chat", &saying("forged")) };
+    rejected(Deployer::at(&cluster, 0).await.send(forged).await, "PERMISSION_DENIED");
+    let mut service = DeploymentServiceClient::new(cluster.channel(0).await);
+    let bans = service.restore_bans(authorized(DEPLOYER, RestoreBansRequest::default())).await;
+    rejected(bans, "PERMISSION_DENIED");
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "file");
+    assert_eq!(backend.post("/live/@groups/all", b"for news").await.status, 200);
+
+    // This also repairs the precedence of `news`, which the team has restored.
+    succeed(&cluster, "apis restore all.json").await;
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "deployed");
+    assert_eq!(backend.post("/live/@groups/all", b"for news").await.status, 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_restore_serves_and_exports_no_earlier_deployment() {
+    let mut cluster = start().await;
+    let deployer = Deployer::at(&cluster, 0).await;
+    // The cluster drops the first two.
+    for number in 1..=27 {
+        deployer.deploy("chat", &saying(&number.to_string())).await;
+    }
+    succeed(&cluster, "apis export --output all.json").await;
+
+    // A restore may finish before the test can interrupt it, so try until one has not.
+    for attempt in 0.. {
+        assert!(attempt < 10, "no restore was interrupted");
+        let deployer = Deployer::at(&cluster, 0).await;
+        deployer.remove("chat", "prod").await.unwrap();
+        let mut command = command(&cluster, OPERATOR, "apis restore all.json");
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        within("the stage", async { while find_prod(&deployer).await.is_none() {} }).await;
+        cluster.take(0).kill().await;
+        child.kill().await.unwrap();
+        cluster.bring_up([0]).await;
+        if find_prod(&Deployer::at(&cluster, 0).await).await.unwrap().is_restoring {
+            break;
+        }
+    }
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "503");
+    assert!(succeed(&cluster, "apis list").await.stdout.contains("restoring"));
+    for (words, error) in
+        [("apis export", "no stage to export"), ("rollback chat/prod", "has not finished")]
+    {
+        let ended = run(&cluster, OPERATOR, words).await;
+        assert!(ended.code == 1 && ended.stderr.contains(error), "{words}: {ended:?}");
+    }
+
+    let finished = succeed(&cluster, "apis restore all.json").await;
+    assert!(finished.stdout.contains("chat: deployment 27 is now 25\n"), "{finished:?}");
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "27");
+    let stages = Deployer::at(&cluster, 0).await.api("chat").await.stages;
+    assert_eq!((stages.len(), stages[0].history.len()), (1, 25));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edited_stage_wins_and_an_invalid_earlier_deployment_blocks_nothing() {
+    let mut cluster = start().await;
+    for word in ["one", "two", "three"] {
+        Deployer::at(&cluster, 0).await.deploy("chat", &saying(word)).await;
+    }
+    let mut export: Value = succeed(&cluster, "apis export").await.stdout.parse().unwrap();
+    export["stages"][0]["document"]["apis"]["chat"] = saying("edited");
+    export["apis"][0]["deployments"][0]["document"]["apis"]["chat"] = json!({ "rotes": 1 });
+    export["apis"][0]["deployments"][1]["document"] = Value::Null;
+    export["origin"]["cluster_name"] = "other".into();
+    fs::write(cluster.folder().join("all.json"), export.to_string()).unwrap();
+
+    lose_disk(&mut cluster).await;
+    let restored = succeed(&cluster, "apis restore all.json").await;
+    for warning in ["of the cluster `other`", "an unreadable deployment"] {
+        assert!(restored.stderr.contains(warning), "{restored:?}");
+    }
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "edited");
+    assert_eq!(run(&cluster, OPERATOR, "rollback chat/prod --to 1").await.code, 2);
+    succeed(&cluster, "rollback chat/prod").await;
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "three");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_data_directory_gives_the_previous_generation_and_an_older_export_a_warning() {
+    let mut cluster = start().await;
+    Deployer::at(&cluster, 0).await.deploy("chat", &saying("old")).await;
+    succeed(&cluster, "apis export --output old.json").await;
+    let from_disk = format!("apis restore {}", cluster.data_dir(0).display());
+
+    begin_generation(&mut cluster, 1).await;
+    assert_eq!(succeed(&cluster, &from_disk).await.stderr, "");
+    Deployer::at(&cluster, 0).await.deploy("chat", &saying("new")).await;
+
+    begin_generation(&mut cluster, 2).await;
+    let preview = succeed(&cluster, "apis restore old.json --dry-run").await;
+    assert!(preview.stderr.contains("the export is of generation 0"), "{preview:?}");
+    succeed(&cluster, &from_disk).await;
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "new");
+
+    begin_generation(&mut cluster, 4).await;
+    let missing = run(&cluster, OPERATOR, &from_disk).await;
+    assert!(missing.code == 2 && missing.stderr.contains("disk has survived"), "{missing:?}");
+}
+
+async fn start() -> Cluster {
+    let hash = Sha256::digest(OPERATOR.as_bytes());
+    let settings = format!(
+        "  {OPERATOR}: {{ permissions: ['*/*/deploy', '*/*/admin'], token_sha256: ['{hash}'] }}
+api_files: [teams]
+"
+    );
+    let mut cluster = granting(1, "chat: {}, news: {}").settings(settings).prepare();
+    fs::create_dir(cluster.folder().join("teams")).unwrap();
+    cluster.bring_up([0]).await;
+    cluster
+}
+
+async fn lose_disk(cluster: &mut Cluster) {
+    cluster.take(0).kill().await;
+    fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    cluster.bring_up([0]).await;
+}
+
+async fn begin_generation(cluster: &mut Cluster, generation: u32) {
+    cluster.take(0).kill().await;
+    let section = format!("\ncluster:\n  generation: {generation}\n");
+    cluster.write_config(0, &cluster.config(0).replace("\ncluster:\n", &section));
+    cluster.bring_up([0]).await;
+}
+
+/// A request that deploys `chat`, which replies with `word`, to one stage.
+fn to_stage(stage: &str, word: &str) -> DeployRequest {
+    let mut api = saying(word);
+    api["stages"] = json!({ stage: { "clients": ["plain"] } });
+    DeployRequest { note: word.to_owned(), ..document("chat", &api) }
+}
+
+async fn find_prod(deployer: &Deployer) -> Option<DeployedStage> {
+    let api = deployer.list("chat").await.unwrap().apis.pop()?;
+    api.stages.into_iter().find(|stage| stage.name == "prod")
+}
+
+/// The bans, and the stages and deployments of `chat`, with all their details.
+async fn stored_state(cluster: &Cluster) -> String {
+    let api = Deployer::at(cluster, 0).await.api("chat").await;
+    let bans = succeed(cluster, "bans list --json").await.stdout;
+    format!("{:?}\n{:?}\n{bans}", api.stages, api.deployments)
+}
+
+async fn succeed(cluster: &Cluster, words: &str) -> CommandOutput {
+    let ended = run(cluster, OPERATOR, words).await;
+    assert_eq!(ended.code, 0, "{words}: {ended:?}");
+    ended
+}
+
+async fn run(cluster: &Cluster, token: &str, words: &str) -> CommandOutput {
+    within(words, command(cluster, token, words).output()).await.unwrap().into()
+}
+
+fn command(cluster: &Cluster, token: &str, words: &str) -> Command {
+    let mut command = Command::new(binary());
+    command.args(words.split(' ')).arg("--api").arg(cluster.node(0).at("api").to_string());
+    command.current_dir(cluster.folder()).env("POSTHORN_TOKEN", token).kill_on_drop(true);
+    command
+}
