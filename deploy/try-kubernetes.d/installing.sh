@@ -29,10 +29,15 @@ follow() (
   eval "$commands"
 )
 
-# Ends what a block has left in the background, such as a port-forward. The program can be a child of the job's shell.
+# Ends what a block has left in the background, such as a port-forward.
 end_jobs() {
   local job
-  for job in $(jobs -p); do pkill -P "$job" || kill "$job" 2>/dev/null || true; done
+  for job in $(jobs -p); do end_process_tree "$job"; done
+}
+end_process_tree() {
+  local child
+  for child in $(pgrep -P "$1"); do end_process_tree "$child"; done
+  kill "$1" 2>/dev/null || true
 }
 
 # `call POD TOKEN_FILE ARGUMENT …` runs a command of posthorn at the API of that pod.
