@@ -25,6 +25,7 @@ mod definitions;
 mod deploy_commands;
 mod deployments;
 mod dev;
+mod disasters;
 mod disconnects;
 mod disks;
 mod drain_under_load;
