@@ -340,7 +340,7 @@ func (x *RestoredDeployment) GetDocument() string {
 
 type RestoreBansRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Together at most 1 MiB.
+	// At most 1,000, which together have at most 1 MiB.
 	Bans          []*Ban `protobuf:"bytes,1,rep,name=bans,proto3" json:"bans,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

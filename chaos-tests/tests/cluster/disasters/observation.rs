@@ -122,11 +122,17 @@ async fn observe_stages(site: &Site, node: usize, renumbered_api: Option<&str>) 
     for api in &APIS[..2] {
         let list = site.run(node, &format!("apis list {api}")).await;
         observation.insert(format!("exit code of the list of {api}"), list.code.to_string());
+        let mut previous_entry = None;
         for row in list.stdout.lines().skip(1) {
             let cells: Vec<_> = row.split_whitespace().collect();
             let [path, number, state, digest, _age, author, note] = cells[..] else {
                 panic!("{row}")
             };
+            // A deployment can be listed twice in a row, if the one between them was dropped. A
+            // restore keeps only the later entry. No rollback depends on the other.
+            if previous_entry.replace((path, number)) == Some((path, number)) {
+                continue;
+            }
             let number = if renumbered_api == Some(api) { "" } else { number };
             let history = observation.entry(format!("history of {path}")).or_default();
             *history += &format!("[{number} {state} {digest} {author} {note}] ");

@@ -131,8 +131,11 @@ async fn number_at(site: &Site, path: StagePath, entry: usize) -> u64 {
     let list = site.output_of(0, &format!("apis list {} --json", path.api)).await;
     let mut stages = list.lines().map(|line| line.parse::<Value>().unwrap());
     let stage = stages.find(|stage| stage["stage"] == path.stage).expect("the stage is deployed");
-    let history = stage["history"].as_array().unwrap();
-    history[entry.min(history.len() - 1)]["deployment"].as_u64().unwrap()
+    let history = stage["history"].as_array().unwrap().iter();
+    let mut numbers: Vec<_> = history.map(|entry| entry["deployment"].as_u64().unwrap()).collect();
+    // A restore merges adjacent entries of the same deployment.
+    numbers.dedup();
+    numbers[entry.min(numbers.len() - 1)]
 }
 
 /// Prints the step's command, or a description if the command depends on the cluster.
