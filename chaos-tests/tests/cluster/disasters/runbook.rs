@@ -86,7 +86,7 @@ impl Disaster {
     /// Kills all nodes, deletes the lost disks, and returns the path of the backup.
     async fn strike(&self, site: &mut Site) -> PathBuf {
         let file = site.path("backup.json");
-        let export = format!("apis export --output {}", file.display());
+        let export = format!("apis export --allow-no-stages --output {}", file.display());
         let data_dir = site.cluster.data_dir(self.survivor);
         let all = site.cluster.running();
         let lost: Vec<_> = all.iter().copied().filter(|node| *node != self.survivor).collect();
