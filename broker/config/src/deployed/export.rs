@@ -7,9 +7,9 @@
 
 mod records;
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufReader};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use posthorn_base::text_file;
 use posthorn_types::timestamps::IsoTime;
@@ -42,7 +42,8 @@ pub struct Export<D = Value> {
     /// `None` if the export is from release 0.8.0 or earlier. It then has only `stages`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<ExportOrigin>,
-    /// A sentence for each part that the export lacks, because its caller may not read it.
+    /// A sentence for each part that the export lacks, for example because its caller may not read
+    /// it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omissions: Vec<String>,
     /// The stages, except those that are being removed. Users may edit this list. So it decides
@@ -75,24 +76,57 @@ impl Export {
         let failure = |message: String| ConfigErrors(vec![ConfigError::new(file, "", message)]);
         let text =
             text_file::read(file, Export::BYTES_MAX).map_err(|error| failure(error.to_string()))?;
-        match serde_json::from_str::<Export>(&text) {
-            Ok(export) if export.posthorn_export == Export::FORMAT => Ok(export),
-            Ok(_) => Err(failure("is an export of a later release".to_owned())),
-            Err(error) => Err(failure(format!("is not an export of deployed APIs: {error}"))),
+        let export = serde_json::from_str::<Export>(&text)
+            .map_err(|error| failure(format!("is not an export of deployed APIs: {error}")))?;
+        if export.posthorn_export != Export::FORMAT {
+            return Err(failure("is an export of a later release".to_owned()));
         }
+
+        let mut errors = Vec::new();
+        for (index, ban) in export.bans.iter().enumerate() {
+            if let Err(error) = ban.validate() {
+                errors.push(ConfigError::new(file, &format!("bans[{index}]"), error.to_string()));
+            }
+        }
+        if !errors.is_empty() {
+            return Err(ConfigErrors(errors));
+        }
+        Ok(export)
     }
 
-    /// Returns the ID of the cluster that a file is an export of, without loading the file into
-    /// memory. Returns `None` if it is not an export.
+    /// Renames `file` if it is an export that one of this cluster and log index cannot replace: a
+    /// newer one, or one of another cluster or generation. After a loss of data, that may be the
+    /// only backup. Returns the file's new name. Blocks.
+    pub fn set_aside(file: &Path, cluster_id: &str, log_index: u64) -> io::Result<Option<PathBuf>> {
+        let Some((old_id, old_index)) = Export::position_of(file) else { return Ok(None) };
+        if old_id == cluster_id && old_index <= log_index {
+            return Ok(None);
+        }
+        let kept = file.with_added_extension(format!("{old_id}-{old_index}"));
+        fs::rename(file, &kept)?;
+        Ok(Some(kept))
+    }
+
+    /// Returns the ID of the cluster that a file is an export of, or `None` if it is not an export.
+    /// Blocks.
     pub fn cluster_id_in(file: &Path) -> Option<String> {
+        Export::position_of(file).map(|(cluster_id, _)| cluster_id)
+    }
+
+    /// Returns the cluster's ID and the log index of an export, without loading the file into
+    /// memory. The index is 0 for an export of release 0.8.0 or earlier.
+    fn position_of(file: &Path) -> Option<(String, u64)> {
         #[derive(Deserialize)]
         struct Head {
             revision: String,
+            origin: Option<ExportOrigin>,
         }
         let head: Head = serde_json::from_reader(BufReader::new(File::open(file).ok()?)).ok()?;
         let (id, _) = head.revision.split_once('-')?;
-        let is_id = id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        is_id.then(|| id.to_owned())
+        if id.len() != 32 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+        Some((id.to_owned(), head.origin.map_or(0, |origin| origin.log_index)))
     }
 
     /// Checks each stage, without the limits that an operator sets for deployments, and without
@@ -172,6 +206,11 @@ impl<D> Export<D> {
             plural(deployments, "deployment"),
             plural(self.bans.len(), "ban"),
         )
+    }
+
+    /// Returns the index of the last log entry that the export includes, or 0 if it is unknown.
+    pub fn log_index(&self) -> u64 {
+        self.origin.as_ref().map_or(0, |origin| origin.log_index)
     }
 
     /// Returns the ID of the exported cluster. Each generation of a cluster has another ID.

@@ -134,14 +134,17 @@ pub(in crate::cli) struct GetArguments {
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct ExportArguments {
-    /// Write or replace this file, with mode 0600. An export of another cluster or generation is
-    /// renamed first. The default is standard output.
+    /// Write or replace this file, with mode 0600. A newer export, or one of another cluster or
+    /// generation, is renamed first. The default is standard output.
     #[arg(long, value_name = "FILE")]
     pub(super) output: Option<PathBuf>,
     /// Print the export in one line. With --output, print JSON: `file`, `stages`, `revision`,
     /// `bans`.
     #[arg(long)]
     pub(super) json: bool,
+    /// Succeed also if there are only bans to export, as in a cluster whose APIs are all in files.
+    #[arg(long)]
+    pub(super) allow_no_stages: bool,
     /// Let the node respond from its own data, without a quorum. It may lack changes that other
     /// nodes have.
     #[arg(long)]
@@ -160,7 +163,7 @@ pub(in crate::cli) struct ExportArguments {
 #[derive(clap::Args)]
 pub(in crate::cli) struct RestoreArguments {
     /// The output of `posthorn apis export`, or a node's `deployments.json`. With a node's
-    /// `data_dir`, the command reads the generation before the cluster's own.
+    /// `data_dir`, the command reads the latest generation that has another cluster's data.
     #[arg(value_name = "FILE")]
     pub(super) file: PathBuf,
     #[command(flatten)]

@@ -37,7 +37,7 @@ pub(super) async fn export(arguments: &ExportArguments) -> Result<(), Exit> {
     let Some(file) = &arguments.output else { return print::text(&text) };
 
     let name = file.display().to_string();
-    output::replace_file(file, &text, export.cluster_id())
+    output::replace_file(file, &text, &export)
         .map_err(|error| fail(Exit::Failed, &format!("{name}: {error}"), None))?;
     let stages = export.stages.len() as u64;
     let bans = export.bans.len() as u64;
@@ -82,12 +82,15 @@ async fn fetch(arguments: &ExportArguments) -> Result<Export, Exit> {
         warn(omission);
     }
 
-    // A scheduled export must not replace the backup with an empty one after a loss of all data,
-    // or with the bans alone after its token has lost the permission `deploy`.
-    let lacks_all_stages = export.stages.is_empty() && !export.omissions.is_empty();
-    if export.is_empty() || lacks_all_stages {
-        let hint =
-            "an export has the deployed APIs for which you have the permission `API/*/deploy`";
+    // Scripts rely on this failure to keep their backup after the cluster has lost its data, or
+    // after their token has lost the permission `deploy`.
+    let may_lack_stages = arguments.allow_no_stages || arguments.stale;
+    if export.is_empty() || (export.stages.is_empty() && !may_lack_stages) {
+        let hint = if export.bans.is_empty() {
+            "an export has the deployed APIs for which you have the permission `API/*/deploy`"
+        } else {
+            "if the cluster has no deployed API, add --allow-no-stages to export its bans"
+        };
         return Err(fail(Exit::Failed, "there is no stage to export", Some(hint)));
     }
     Ok(export)

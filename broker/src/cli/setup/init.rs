@@ -227,8 +227,8 @@ fn name_of_single_node(InitArguments { folder, cell, .. }: &InitArguments) -> Op
     if single.cluster.folder_in(&single.node.data_dir).join("deployments.json").exists() {
         print::warning(&format!(
             "the new nodes start without the deployed APIs and the bans of the single node. Before \
-             you stop it, run `posthorn apis export --output backup.json`, and when the new nodes \
-             run, `posthorn apis restore backup.json`, both with --token-file {}",
+             you stop it, run `posthorn apis export --allow-no-stages --output backup.json`, and when \
+             the new nodes run, `posthorn apis restore backup.json`, both with --token-file {}",
             display_path(folder, OPERATOR_TOKEN)
         ));
     }

@@ -115,17 +115,61 @@ async fn the_backup_of_a_lost_cluster_is_kept_beside_that_of_its_successor() {
     // The successor has only a ban, for an API from its files.
     team.api = successor.node(0).at("api").to_string();
     team.succeed("bans block --api-id dev --stage dev --user ann").await;
+    team.fail("apis export", 1, "add --allow-no-stages").await;
     for _ in 0..2 {
-        let printed = team.succeed("apis export --output backup.json").await;
+        let printed = team.succeed("apis export --allow-no-stages --output backup.json").await;
         assert_eq!(printed, "exported 0 stages and 1 ban to backup.json\n");
     }
-    let kept = format!("backup.json.{}", backup["origin"]["cluster_id"].as_str().unwrap());
+    let kept = kept_name("backup.json", &backup);
     assert_eq!(read(&team.folder.path().join(&kept)), backup);
     assert_eq!(fs::read_dir(&team.folder).unwrap().count(), 3);
 
     let checked = team.run(&format!("check {kept}")).await.stdout;
     assert!(checked.contains(", generation 0, log index "), "{checked}");
     assert!(checked.contains("Z: 1 stage, 1 deployment, 0 bans"), "{checked}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_an_older_export_nor_a_new_cluster_overwrites_a_backup() {
+    let mut cluster = Cluster::of(1).steady().settings(settings()).start().await;
+    let mut team = Team::at(&cluster);
+    team.write("api.yaml", &chat("one"));
+    team.succeed("deploy api.yaml --stage prod").await;
+    let mut backup = export(&team, "").await;
+    backup["origin"]["log_index"] = json!(1_000_000);
+    team.write("backup.json", &backup.to_string());
+    team.succeed("apis export --output backup.json").await;
+    assert_eq!(read(&team.folder.path().join(kept_name("backup.json", &backup))), backup);
+
+    // The operator empties the data directory, and puts the backup there.
+    cluster.take(0).kill().await;
+    let data_dir = cluster.data_dir(0);
+    fs::remove_dir_all(&data_dir).unwrap();
+    fs::create_dir(&data_dir).unwrap();
+    let file = data_dir.join("deployments.json");
+    fs::write(&file, backup.to_string()).unwrap();
+    cluster.bring_up([0]).await;
+    team.api = cluster.node(0).at("api").to_string();
+    team.succeed(&format!("apis restore {}", file.display())).await;
+    assert_eq!(read(&data_dir.join(kept_name("deployments.json", &backup))), backup);
+    assert_eq!(read(&file)["stages"], backup["stages"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mistake_in_an_edited_ban_is_named() {
+    let cluster = Cluster::of(1).steady().settings(settings()).start().await;
+    let team = Team::at(&cluster);
+    team.succeed("bans block --api-id dev --stage dev --address 192.0.2.1").await;
+    let backup = export(&team, "--allow-no-stages").await.to_string();
+
+    for (right, wrong, error) in [
+        ("192.0.2.1", "192.0.2.300", "bans[0]: subject: must be an address"),
+        ("\"address\"", "\"tokens\"", "bans[0]: issued_before_s: "),
+        ("until_s", "until", "missing field `until_s`"),
+    ] {
+        team.write("edited.json", &backup.replace(right, wrong));
+        team.fail("apis restore edited.json", 2, error).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -160,6 +204,12 @@ fn settings() -> String {
 
 async fn export(team: &Team, options: &str) -> Value {
     team.succeed(format!("apis export {options}").trim_end()).await.parse().unwrap()
+}
+
+/// Returns the name under which a file with this export is kept instead of being overwritten.
+fn kept_name(file: &str, export: &Value) -> String {
+    let origin = &export["origin"];
+    format!("{file}.{}-{}", origin["cluster_id"].as_str().unwrap(), origin["log_index"])
 }
 
 fn read(file: &Path) -> Value {

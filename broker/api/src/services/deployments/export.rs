@@ -107,7 +107,7 @@ fn write_export(
     if lacks_bans {
         omissions.push("bans are left out: all of them need the permission `*/*/list`".to_owned());
     }
-    export.omissions = omissions;
+    export.omissions.extend(omissions);
 
     let mut writer = BufWriter::with_capacity(CHUNK_BYTES_MAX, sender);
     let written = serde_json::to_writer(&mut writer, &export).map_err(io::Error::from);

@@ -4,8 +4,11 @@
 //! Each *stage* (an instance of the API, such as `prod`) serves one deployment. Times count from
 //! 1970.
 
+use posthorn_types::network::Network;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use super::LAST_MS;
 
 /// Where and when an export was taken.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,8 +83,9 @@ pub struct ExportedBan {
     pub kind: BanKind,
     /// A user, or for [`BanKind::Address`] a network such as `192.0.2.0/24`.
     pub subject: String,
-    /// When the ban ends. `None` if it holds until it is lifted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// When the ban ends. `None` if it holds until it is lifted. The key is required, so that a
+    /// misspelled one does not make the ban permanent.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub until_s: Option<u64>,
     /// Tokens that were issued before this time are revoked. Only [`BanKind::Tokens`] has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -90,12 +94,6 @@ pub struct ExportedBan {
     pub made_by: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub note: String,
-    /// The code with which the ban closes open connections. `None` for the default of its kind.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub close_code: Option<u16>,
-    /// The reason that goes with `close_code`.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub close_reason: String,
 }
 
 /// The clients that a ban applies to.
@@ -106,4 +104,32 @@ pub enum BanKind {
     Tokens,
     User,
     Address,
+}
+
+/// Why a ban in an export cannot be restored.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidBan {
+    #[error("subject: must be an address or a network, such as 192.0.2.0/24")]
+    NotANetwork,
+    #[error("subject: must not be empty")]
+    NoUser,
+    #[error("issued_before_s: a ban of tokens needs this time, in seconds since 1970")]
+    NoIssueTime,
+}
+
+impl ExportedBan {
+    /// Checks for the mistakes that an edit of the file can cause.
+    pub(super) fn validate(&self) -> Result<(), InvalidBan> {
+        if self.kind == BanKind::Address && self.subject.parse::<Network>().is_err() {
+            return Err(InvalidBan::NotANetwork);
+        }
+        if self.subject.is_empty() {
+            return Err(InvalidBan::NoUser);
+        }
+        let has_issue_time = self.issued_before_s.is_some_and(|time| time <= LAST_MS / 1000);
+        if self.kind == BanKind::Tokens && !has_issue_time {
+            return Err(InvalidBan::NoIssueTime);
+        }
+        Ok(())
+    }
 }

@@ -8,7 +8,8 @@
 //!
 //! * A node confirms a deployment only once the file has it, unless the file is large, cannot be
 //!   written, or takes longer than [`CONFIRM_WAIT_MAX`].
-//! * The file is never replaced with an older state.
+//! * The file is never replaced with an older state, or with that of another cluster. It is renamed
+//!   first, because an operator may have put it there for a restore.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,13 +19,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use posthorn_cluster::directory::Directory;
 use posthorn_config::Config;
+use posthorn_config::deployed::Export;
 use posthorn_consensus::Consensus;
 use serde_json::value::RawValue;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
 
-use super::ExportSource;
+use super::{ExportSource, cluster_id_text};
 
 const FILE: &str = "deployments.json";
 /// How often the bans are checked for changes, and a failed write is retried.
@@ -68,6 +71,14 @@ struct SavedFile {
     bytes: u64,
 }
 
+/// The origin of the file that a write replaces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OldFile {
+    /// This process has written it.
+    Own,
+    Unknown,
+}
+
 impl AutomaticExport {
     pub fn new(consensus: Consensus, config: Arc<Config>) -> AutomaticExport {
         AutomaticExport {
@@ -98,12 +109,13 @@ impl AutomaticExport {
         drop(self.consensus.watch_ready().wait_for(|is_ready| *is_ready).await);
         let mut revisions = self.consensus.replica().watch_deployments();
 
-        // A cluster that has never stored anything needs no file. An existing file is replaced,
-        // because its state is unknown.
+        // An existing file of this cluster is replaced at once, because its state is unknown.
+        // Otherwise nothing is written until the cluster has stored something.
         let mut saved = None;
-        if !self.file.exists() {
+        if !self.has_file_of_this_cluster().await {
             saved = Some(SavedFile { version: StateVersion::default(), bytes: 0 });
         }
+        let mut has_written = false;
         let mut saved_at = Instant::now();
 
         loop {
@@ -111,7 +123,9 @@ impl AutomaticExport {
             let version = self.consensus.replica().read(StateVersion::of);
             let is_due = saved.is_none_or(|saved| saved.is_due(version, saved_at.elapsed()));
             if is_due {
-                let result = self.write().await;
+                let old_file = if has_written { OldFile::Own } else { OldFile::Unknown };
+                let result = self.write(old_file).await;
+                has_written |= result.is_ok();
                 saved = result.as_ref().ok().map(|bytes| SavedFile { version, bytes: *bytes });
                 saved_at = Instant::now();
                 *self.failure.lock() = result
@@ -129,12 +143,19 @@ impl AutomaticExport {
         }
     }
 
+    async fn has_file_of_this_cluster(&self) -> bool {
+        let own_id = cluster_id_text(self.consensus.cluster_id().unwrap_or_default());
+        let file = self.file.clone();
+        let found = spawn_blocking(move || Export::cluster_id_in(&file)).await;
+        found.is_ok_and(|found| found == Some(own_id))
+    }
+
     /// Writes the current state, and returns the file's size. If that takes long, deployments stop
     /// waiting for it.
-    async fn write(&self) -> io::Result<u64> {
+    async fn write(&self, old_file: OldFile) -> io::Result<u64> {
         let source = ExportSource::of_replica(&self.consensus, &self.config);
         let file = self.file.clone();
-        let mut writing = spawn_blocking(move || save(&source, &file));
+        let mut writing = spawn_blocking(move || save(&source, &file, old_file));
         if let Ok(outcome) = timeout(CONFIRM_WAIT_MAX, &mut writing).await {
             return outcome?;
         }
@@ -167,8 +188,14 @@ impl SavedFile {
 }
 
 /// Replaces the file, and returns its size. Blocks.
-fn save(source: &ExportSource, file: &Path) -> io::Result<u64> {
-    source.to_export(serde_json::from_str::<&RawValue>, |_| true)?.save(file)?;
+fn save(source: &ExportSource, file: &Path, old_file: OldFile) -> io::Result<u64> {
+    let export = source.to_export(serde_json::from_str::<&RawValue>, |_| true)?;
+    if old_file == OldFile::Unknown
+        && let Some(kept) = Export::set_aside(file, export.cluster_id(), export.log_index())?
+    {
+        warn!(file = %kept.display(), "kept an export that is newer, or of another cluster");
+    }
+    export.save(file)?;
     Ok(file.metadata()?.len())
 }
 

@@ -9,6 +9,7 @@ mod disk;
 
 use posthorn_base::clock::epoch_ms;
 use posthorn_cluster::bans::{Ban, BanKey, BanSubject, Bans, NEVER};
+use posthorn_cluster::deployments::restore::PLACEHOLDER_STAGE;
 use posthorn_cluster::deployments::{Authorship, DeployedApi, DeployedStage, Deployments};
 use posthorn_cluster::directory::Directory;
 use posthorn_config::Config;
@@ -74,6 +75,7 @@ impl ExportSource {
         export.origin = Some(self.origin.clone());
 
         for (id, api) in &self.deployments.apis {
+            export.omissions.extend(unfinished_restores(id, api));
             if !api.stages.values().any(is_exported) {
                 continue;
             }
@@ -126,6 +128,22 @@ fn is_exported(stage: &DeployedStage) -> bool {
     stage.closing_since.is_none() && !stage.is_restoring
 }
 
+/// Returns a sentence for each stage of an API whose restore has not finished.
+fn unfinished_restores(id: &str, api: &DeployedApi) -> Vec<String> {
+    let mut sentences = Vec::new();
+    for (name, stage) in &api.stages {
+        // The placeholder matters only while it stands for the whole API.
+        let subject = match &**name {
+            _ if !stage.is_restoring => continue,
+            PLACEHOLDER_STAGE if api.stages.len() > 1 => continue,
+            PLACEHOLDER_STAGE => id.to_owned(),
+            name => format!("{id}/{name}"),
+        };
+        sentences.push(format!("{subject} is left out: its restore has not finished"));
+    }
+    sentences
+}
+
 fn export_api<'a, D>(
     id: &str,
     api: &'a DeployedApi,
@@ -167,8 +185,6 @@ fn export_ban(key: &BanKey, ban: &Ban) -> ExportedBan {
         BanSubject::User(user) => (BanKind::User, user.to_string()),
         BanSubject::Network(network) => (BanKind::Address, network.to_string()),
     };
-    let frame = ban.close.as_ref().map(|close| &close.frame);
-    let custom_frame = frame.filter(|frame| **frame != key.subject.default_frame());
     ExportedBan {
         api_id: key.api.to_string(),
         stage: key.stage.to_string(),
@@ -179,7 +195,5 @@ fn export_ban(key: &BanKey, ban: &Ban) -> ExportedBan {
         made_at_s: ban.made_at_s,
         made_by: ban.made_by.to_string(),
         note: ban.note.to_string(),
-        close_code: custom_frame.map(|frame| frame.code),
-        close_reason: custom_frame.map(|frame| frame.reason.to_string()).unwrap_or_default(),
     }
 }

@@ -3,8 +3,8 @@
 //! Invariants:
 //!
 //! * A failure leaves the previous export on the disk.
-//! * The export of another cluster or generation is never overwritten, but renamed. After a loss of
-//!   all data, it may be the only backup. Failing instead would end scheduled exports for good.
+//! * A newer export, or one of another cluster or generation, is never overwritten, but renamed.
+//!   Failing instead would end scheduled exports for good after a restore.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -16,8 +16,8 @@ use posthorn_config::deployed::Export;
 
 use crate::cli::deployments::warn;
 
-/// Replaces a file with `text`, which is an export of the cluster with this ID.
-pub(super) fn replace_file(file: &Path, text: &str, cluster_id: &str) -> io::Result<()> {
+/// Replaces a file with `text`, which is `export` as JSON.
+pub(super) fn replace_file(file: &Path, text: &str, export: &Export) -> io::Result<()> {
     if file.symlink_metadata().is_ok_and(|existing| !existing.is_file()) {
         return Err(io::Error::other("--output must be a regular file"));
     }
@@ -27,7 +27,7 @@ pub(super) fn replace_file(file: &Path, text: &str, cluster_id: &str) -> io::Res
     let replaced = draft_file
         .write_all(text.as_bytes())
         .and_then(|()| draft_file.sync_all())
-        .and_then(|()| keep_export_of_other_cluster(file, cluster_id))
+        .and_then(|()| keep_irreplaceable_file(file, export))
         .and_then(|()| fs::rename(&draft, file));
     if replaced.is_err() {
         let _ = fs::remove_file(&draft);
@@ -35,18 +35,14 @@ pub(super) fn replace_file(file: &Path, text: &str, cluster_id: &str) -> io::Res
     replaced
 }
 
-/// If the file is an export of another cluster, appends that cluster's ID to its name.
-fn keep_export_of_other_cluster(file: &Path, cluster_id: &str) -> io::Result<()> {
-    let Some(other_id) = Export::cluster_id_in(file).filter(|other_id| other_id != cluster_id)
-    else {
-        return Ok(());
-    };
-    let kept = file.with_added_extension(other_id);
-    fs::rename(file, &kept)?;
-    warn(&format!(
-        "{} was an export of another cluster or generation, and is kept as {}",
-        file.display(),
-        kept.display()
-    ));
+/// Renames the file if `export` is no substitute for it.
+fn keep_irreplaceable_file(file: &Path, export: &Export) -> io::Result<()> {
+    if let Some(kept) = Export::set_aside(file, export.cluster_id(), export.log_index())? {
+        warn(&format!(
+            "{} was a newer export, or one of another cluster or generation, and is kept as {}",
+            file.display(),
+            kept.display()
+        ));
+    }
     Ok(())
 }
