@@ -40,7 +40,7 @@ pub struct Release {
 #[error("expected one of these releases: {}", RELEASES.map(|release| release.name).join(", "))]
 pub struct UnknownRelease;
 
-/// What a release would make of a file.
+/// The settings in a file that a release would reject, or serve differently.
 #[derive(Debug, Default)]
 pub struct Incompatibilities {
     /// The settings that it would reject.
@@ -57,7 +57,6 @@ struct Comparison {
 }
 
 /// A setting that today's schema allows, and the old one does not.
-
 struct Difference {
     key: String,
     kind: DifferenceKind,
@@ -214,8 +213,8 @@ impl Comparison {
         found
     }
 
-    /// Adds the differences within `value` to `found`. `key` is the path of `value`. `old` and `new`
-    /// are the parts of the two schemas that describe it.
+    /// Adds the differences within `value` to `found`. `key` is the path of `value`. `old` and
+    /// `new` are the parts of the two schemas that describe it.
     fn compare(
         &self,
         key: &str,

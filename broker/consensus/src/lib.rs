@@ -576,10 +576,11 @@ async fn open(
     let root = node_settings.data_dir.clone();
     let generation = settings.generation;
     let opening = move || {
-        check_generation(&root, generation, version_max)?;
         let data_dir = DataDir::check(&path, node, &cluster, free_bytes_min)?;
+        check_generation(&root, generation, version_max)?;
         let store = open_log(&path, version_max)?;
         data_dir.write_owner_file()?;
+        data_dir.mark_generation(generation)?;
         // The cell (this cluster's ID among linked clusters) is fixed once the node belongs to a
         // cluster.
         match store.identity().cluster_id {

@@ -87,8 +87,8 @@ enum Command {
         /// `cell`, `url`, `is_retired`.
         #[arg(long)]
         json: bool,
-        /// Also name the settings that this earlier release, such as 0.8.0, would reject (errors) or
-        /// serve differently (warnings).
+        /// Also name the settings that this earlier release, such as 0.8.0, would reject (errors)
+        /// or serve differently (warnings).
         #[arg(long, value_name = "RELEASE")]
         for_release: Option<Release>,
     },

@@ -178,6 +178,13 @@ async fn a_lowered_generation_serves_the_old_data_only_if_the_later_one_is_unuse
     set_generation(&mut cluster, 0, 0);
     assert_stops(&cluster, 0, "has the data of the later generation 1").await;
 
+    // Release 0.8.0 writes no mark, and a cluster may have gone back deliberately with it.
+    let mark = cluster.data_dir(0).join("generation-1/generation");
+    fs::remove_file(&mark).unwrap();
+    cluster.bring_up([0]).await;
+    cluster.stop(0).await;
+    fs::write(mark, "1").unwrap();
+
     fs::rename(cluster.data_dir(0).join("generation-1"), cluster.folder().join("moved")).unwrap();
     cluster.bring_up([0]).await;
     assert_eq!(ask(&cluster, 0, "/chat/prod").await, "old");

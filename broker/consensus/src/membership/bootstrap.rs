@@ -55,7 +55,7 @@ impl Bootstrap {
     /// Returns once this node knows its cluster.
     pub(crate) async fn run(self) -> Result<ClusterId, BootstrapError> {
         // A node stores the cluster's ID before its log begins. Without a log it starts over, even
-        // with a stored ID: forming may have failed, or it may have found a cluster that has ended.
+        // with a stored ID: forming may have failed, or the other nodes may now report another ID.
         if let Some(cluster) = self.store.identity().cluster_id
             && matches!(self.seeds.raft.is_initialized().await, Ok(true))
         {

@@ -7,6 +7,8 @@
 //! * Its file `cell` has the number of the *cell*, which distinguishes this cluster from linked
 //!   clusters. Without that file, the number is 0. It cannot change once the node has a cluster.
 //! * A directory with the file `disagreement` is never opened: see the module `log_guard`.
+//! * A node does not return to an earlier generation. The file `generation` marks the folders to
+//!   which this applies: release 0.8.0 allowed a return, so its folders may have been abandoned.
 //! * If the disk lacks space, nothing in the directory is opened, because opening writes.
 
 use std::collections::BTreeMap;
@@ -27,6 +29,7 @@ const OPENING_BYTES_MIN: u64 = 8 * 1024 * 1024;
 /// The permission bit that lets all users write.
 const OTHERS_MAY_WRITE: u32 = 0o002;
 const DISAGREEMENT_FILE: &str = "disagreement";
+const GENERATION_FILE: &str = "generation";
 
 /// Why the data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -116,6 +119,15 @@ impl DataDir {
         write_line(&self.path, "owner", &self.owner)
     }
 
+    /// Marks the folder of a generation for [`check_generation`]. The caller must hold the
+    /// directory's lock. Blocks.
+    pub(crate) fn mark_generation(&self, generation: u32) -> Result<(), DataDirError> {
+        if generation == 0 || self.path.join(GENERATION_FILE).exists() {
+            return Ok(());
+        }
+        write_line(&self.path, GENERATION_FILE, &generation.to_string())
+    }
+
     /// Checks that the directory belongs to the expected cell. Use this for a node that already
     /// belongs to a cluster. Blocks.
     pub(crate) fn check_cell(&self, expected: CellId) -> Result<(), DataDirError> {
@@ -160,12 +172,19 @@ pub(crate) fn check_generation(
         .collect();
 
     for (&later, dir) in generations.iter().rev() {
-        if later <= configured || !dir.join("owner").exists() {
+        if later <= configured {
+            break;
+        }
+        if !dir.join(GENERATION_FILE).exists() {
+            warn!(dir = %dir.display(), "ignoring the folder of a later cluster.generation");
             continue;
         }
+        let store = LogStore::open(dir, version_max).map_err(|error| DataDirError::Io {
+            dir: dir.clone(),
+            error: io::Error::other(error.to_string()),
+        })?;
         // If the number was raised by mistake on this node only, its log has never begun.
-        let store = LogStore::open(dir, version_max);
-        if !store.is_ok_and(|store| store.positions().last.is_none()) {
+        if store.positions().last.is_some() {
             return Err(DataDirError::LaterGeneration { dir: dir.clone(), configured, later });
         }
     }

@@ -53,7 +53,7 @@ pub(crate) struct LogGuard {
     finding: watch::Sender<Option<String>>,
 }
 
-/// What a leader adds to Raft's requests for the guard. Release 0.8 adds nothing.
+/// The facts that a leader adds to Raft's requests for the guard. Release 0.8 adds nothing.
 pub(crate) struct LeaderEvidence {
     pub(crate) node: NodeId,
     pub(crate) history: DigestHistory,
@@ -114,14 +114,17 @@ impl LogGuard {
         };
         self.check_log(&sender, evidence)?;
 
-        // The leader's digests may not reach back to this replica. The snapshot must then at least
-        // continue its deployments. Read them before the index, which must not be older.
+        // Read the deployments before the index, so that they are from that index or earlier.
         let local = self.replica.read(|directory| directory.deployments().clone());
         let index = self.replica.read_history(|history| history.last_index);
-        let is_later = sender.committed.is_some_and(|last| last.index >= index);
-        if !is_later || local.revision == 0 || evidence.history.digest_at(index).is_some() {
+        let is_outdated = sender.committed.is_none_or(|last| last.index < index);
+        let is_checked_by_digest = evidence.history.digest_at(index).is_some();
+        if is_outdated || is_checked_by_digest || local.revision == 0 {
             return Ok(());
         }
+
+        // The leader's digests do not reach back to this replica. So the snapshot must at least
+        // continue the replica's deployments.
         let file = file.clone();
         let deployments = spawn_blocking(move || file.read_deployments()).await.map_err(failed)?;
         if !deployments.map_err(failed)?.may_follow(&local) {
@@ -152,6 +155,7 @@ impl LogGuard {
     pub(crate) async fn save_commits(self) {
         let mut digests = self.replica.watch_digests();
         digests.mark_unchanged();
+        // Each request to the store's writer carries the committed index, also an empty one.
         while digests.changed().await.is_ok() && self.store.probe().await.is_ok() {
             tokio::time::sleep(SAVE_PAUSE).await;
         }

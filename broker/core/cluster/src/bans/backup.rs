@@ -5,8 +5,8 @@ use posthorn_types::close::CloseFrame;
 use super::{Ban, BanClose, BanKey, BanSubject, Bans};
 
 impl Bans {
-    /// Returns what to [`put`](Bans::put) for a ban from a backup, or `None` if it has ended or adds
-    /// nothing. The result never weakens a stored ban. `id` must be random.
+    /// Returns the ban to [`put`](Bans::put) for one from a backup, or `None` if that has ended or
+    /// adds nothing. The result never weakens a stored ban. `id` must be random.
     pub fn to_restore(&self, key: &BanKey, mut ban: Ban, id: u64, now_s: u64) -> Option<Ban> {
         if ban.until_s <= now_s {
             return None;

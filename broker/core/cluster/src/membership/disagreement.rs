@@ -36,7 +36,7 @@ pub struct FollowerLog {
     pub last_index: Option<u64>,
 }
 
-/// What a request shows of its sender's log.
+/// The part of its sender's log that a request shows.
 #[derive(Debug, Clone)]
 pub struct LeaderLog {
     pub leader: LeaderTerm,

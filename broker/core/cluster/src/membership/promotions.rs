@@ -39,13 +39,16 @@ pub enum PromotionWait {
 impl PromotionWait {
     /// Handles the leader's response to a beat.
     pub fn on_response(&mut self, now: BootTime, has_promotion_left: bool) {
-        *self = match *self {
-            PromotionWait::Complete | PromotionWait::TimedOut => return,
-            _ if !has_promotion_left => PromotionWait::Complete,
-            PromotionWait::Unasked => PromotionWait::Waiting { since: now },
-            PromotionWait::Waiting { since } if now < since + WAIT_MAX => return,
-            PromotionWait::Waiting { .. } => PromotionWait::TimedOut,
-        };
+        match *self {
+            PromotionWait::Complete | PromotionWait::TimedOut => (),
+            _ if !has_promotion_left => *self = PromotionWait::Complete,
+            PromotionWait::Unasked => *self = PromotionWait::Waiting { since: now },
+            PromotionWait::Waiting { since } => {
+                if now >= since + WAIT_MAX {
+                    *self = PromotionWait::TimedOut;
+                }
+            }
+        }
     }
 
     pub fn is_over(self) -> bool {
