@@ -784,12 +784,18 @@ tests:
       - { series: 'posthorn_deployments_digest{job="posthorn",instance="7",installation="joining"}', values: '6x40' }
       - { series: 'posthorn_ready{job="posthorn",instance="6",installation="joining"}', values: '1x40' }
       - { series: 'posthorn_ready{job="posthorn",instance="7",installation="joining"}', values: '0x40' }
+      # Two clusters whose APIs are all in files have equal digests.
+      - { series: 'posthorn_raft_is_leader{job="posthorn",instance="8",installation="leaders"}', values: '1x40' }
+      - { series: 'posthorn_raft_is_leader{job="posthorn",instance="9",installation="leaders"}', values: '1x40' }
+      - { series: 'posthorn_ready{job="posthorn",instance="8",installation="leaders"}', values: '1x40' }
+      - { series: 'posthorn_ready{job="posthorn",instance="9",installation="leaders"}', values: '1x40' }
     promql_expr_test:
       - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing",installation!="joining"} or ALERTS{alertname="PosthornReplicasDiffer"})
         eval_time: 10m
         exp_samples:
           - { labels: '{alertname="PosthornReplicasDiffer",severity="page",installation="deployments"}', value: 1 }
           - { labels: '{alertname="PosthornReplicasDiffer",severity="page",installation="bans"}', value: 1 }
+          - { labels: '{alertname="PosthornReplicasDiffer",severity="page",installation="leaders"}', value: 1 }
 
   - name: PosthornDiskLow, although the node exits after one sample
     interval: 15s

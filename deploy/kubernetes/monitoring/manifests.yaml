@@ -842,12 +842,13 @@ spec:
             $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornreplicasdiffer{{
             end }}'
           summary: The nodes of {{ or $labels.installation $labels.job }} have different
-            deployments or bans
+            deployments, bans or leaders
         expr: count by (job, installation) (count_values by (job, installation) ("digest",
           posthorn_deployments_digest and changes(posthorn_deployments_digest[2m]) ==
           0 and posthorn_ready == 1)) > 1 or count by (job, installation) (count_values
           by (job, installation) ("digest", posthorn_bans_digest and changes(posthorn_bans_digest[2m])
-          == 0 and posthorn_ready == 1)) > 1
+          == 0 and posthorn_ready == 1)) > 1 or sum by (job, installation) (posthorn_raft_is_leader
+          and posthorn_ready == 1) > 1
         for: 5m
         labels:
           severity: page

@@ -649,10 +649,11 @@ groups:
           posthorn_deployments_digest and changes(posthorn_deployments_digest[2m]) == 0 and posthorn_ready == 1)) > 1
           or count by (job, installation) (count_values by (job, installation) ("digest",
           posthorn_bans_digest and changes(posthorn_bans_digest[2m]) == 0 and posthorn_ready == 1)) > 1
+          or sum by (job, installation) (posthorn_raft_is_leader and posthorn_ready == 1) > 1
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: 'The nodes of {{ or $labels.installation $labels.job }} have different deployments or bans'
+          summary: 'The nodes of {{ or $labels.installation $labels.job }} have different deployments, bans or leaders'
           description: 'The nodes belong to two clusters, or some have started with older copies of their disks.'
           runbook: docs/runbook.md#posthornreplicasdiffer
           runbook_url: '{{ range printf `topk(1, up{job="posthorn",installation=%q})` $labels.installation | query }}http://{{ .Labels.instance }}/runbook#posthornreplicasdiffer{{ end }}'

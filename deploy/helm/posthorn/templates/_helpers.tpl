@@ -352,6 +352,7 @@ file names.
 {{- if and (eq .name "POSTHORN_CLUSTER__VOTERS_MAX") .value }}{{ $limit = .value }}{{ end }}
 {{- end }}
 {{- $voters := min (int $limit) (int .Values.autoscaling.maxReplicas) }}
+{{- /* Round down to an odd number. */}}
 {{- sub $voters (mod (add1 $voters) 2) }}
 {{- end }}
 
@@ -362,8 +363,10 @@ file names.
 {{- $quorum := div $voters 2 | add1 }}
 {{- if and (lt $least $voters) (le $least $quorum) }}
 {{- $problem := printf "the cluster can grow to %d voters, and would lose its quorum when it shrinks to %d, or at the next restart of a pod" $voters $least }}
+{{- /* Round down to an odd number. */}}
 {{- $fewer := sub $least (mod (add1 $least) 2) }}
-{{- fail (printf "autoscaling.minReplicas: %s: set autoscaling.minReplicas to %d, or config.cluster.voters_max to %d" $problem $voters $fewer) }}
+{{- $warning := ternary " (the cluster then stops whenever that voter restarts)" "" (eq (int $fewer) 1) }}
+{{- fail (printf "autoscaling.minReplicas: %s: set autoscaling.minReplicas to %d, or config.cluster.voters_max to %d%s" $problem $voters $fewer $warning) }}
 {{- end }}
 {{- end }}
 

@@ -4,7 +4,7 @@
 {{- $installed := lookup "v1" "ConfigMap" .Release.Namespace (include "posthorn.name" .) }}
 {{- $current := dig "data" "posthorn.yaml" "" $installed | fromYaml | dig "cluster" "generation" 0 | int }}
 {{- if lt (dig "generation" 0 (.Values.config.cluster | default dict) | int) $current }}
-{{- fail (printf "config.cluster.generation: the cluster has begun generation %d and cannot return to an earlier one: set this value to %d" $current $current) }}
+{{- fail (printf "config.cluster.generation: the cluster has begun generation %d and cannot return to an earlier one: set this value to %d. If you have raised it by mistake, and no pod has become ready with it, use `helm rollback`" $current $current) }}
 {{- end }}
 {{- end }}
 apiVersion: v1
