@@ -279,9 +279,7 @@ impl CatalogStage {
             last_valid_secrets: old.map(|old| old.last_valid_secrets.clone()).unwrap_or_default(),
         };
         if stage.stored.is_restoring {
-            let error =
-                "its restore has not finished: if no `posthorn apis restore` is running, repeat it";
-            return CatalogStage { error: Some(error.to_owned()), ..stage };
+            return CatalogStage { error: Some(CatalogProblem::RESTORING.to_owned()), ..stage };
         }
         let Some(document) = document else { return stage };
         stage.spans_cells = document.api()["stages"][&*name]["cells"] == "all";
@@ -358,6 +356,12 @@ impl CatalogStage {
             kind: if self.compiled.is_some() { ProblemKind::Secret } else { ProblemKind::Unserved },
         })
     }
+}
+
+impl CatalogProblem {
+    /// The text for a stage that is being restored. `posthorn cluster status` recognizes it.
+    pub const RESTORING: &str =
+        "its restore has not finished: if no `posthorn apis restore` is running, repeat it";
 }
 
 impl ProblemKind {

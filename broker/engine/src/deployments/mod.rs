@@ -42,6 +42,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use posthorn_cluster::deployments::removal::{self, StageRemoval};
+use posthorn_cluster::deployments::restore::check_ordinary_deploy;
 use posthorn_cluster::deployments::rollout::{Rollout, RolloutStep};
 use posthorn_cluster::deployments::{
     DeployRejection, DeployedApi, DeploymentChange, Deployments, DocumentSource, Precedence,
@@ -259,6 +260,14 @@ impl DeployOperation<'_> {
     async fn deploy(&mut self, deploy_request: &DeployRequest) -> Result<Deployed, DeployError> {
         let (deployments, expected) =
             self.check_expected_revision(&deploy_request.api, deploy_request.expected).await?;
+        // With an earlier revision, the call only looks for the result of an earlier attempt.
+        if deploy_request.restore.is_none()
+            && let Some(api) = deployments.apis.get(&deploy_request.api)
+            && api.revision == expected
+        {
+            check_ordinary_deploy(api, &deploy_request.deploy)?;
+        }
+
         let mut rollout =
             Rollout::new(deploy_request.api.clone(), expected, deploy_request.deploy.clone());
         // The precedence decides who gets a name that both this API and an API from a node's files
@@ -266,8 +275,12 @@ impl DeployOperation<'_> {
         // nodes would then disagree.
         if self.deployer.consensus.replica().read(Directory::version) >= VERSION_7 {
             let precedence = match &deploy_request.restore {
-                Some(restore) => restore.precedence_to_record(&deployments),
-                None => Some(decide_precedence(deploy_request, &self.deployer.serving().config())),
+                Some(restore) if restore.precedence.is_some() => {
+                    restore.precedence_to_record(&deployments)
+                }
+                Some(_) | None => {
+                    Some(decide_precedence(deploy_request, &self.deployer.serving().config()))
+                }
             };
             if let Some(precedence) = precedence {
                 rollout.set_precedence(precedence);

@@ -109,17 +109,14 @@ impl DeployRequest {
         after.extend(self.deploy.stages.iter().filter_map(|name| stage_definition(name, new)));
         let mut review = Review::of(id, &before, &after);
 
-        if self.reclaims_id() {
-            if config.has_file_for(id) {
-                review.warnings.push(format!(
-                    "a file defines `{id}`, too, but the restored API had that ID first"
-                ));
-            }
-            return review;
+        if self.reclaims_id() && config.has_file_for(id) {
+            review.warnings.push(format!(
+                "a file defines `{id}`, too, but the restored API had that ID first"
+            ));
         }
 
         // A configuration file defines the same API. Its clients will move to the deployed stages
-        // once the file is removed, so compare those with the file too.
+        // once the file is removed, or loses the ID. So compare those with the file too.
         if let Some(file_api) = config.apis.iter().find(|api| api.id.eq_ignore_ascii_case(id)) {
             let file_definition = config.definitions.api(&file_api.id);
             let file_stages: BTreeMap<_, _> = file_api

@@ -9,6 +9,8 @@ mod bans;
 mod source;
 mod stages;
 
+use std::collections::BTreeSet;
+
 use posthorn_config::deployed::Export;
 use posthorn_proto::v1::ListDeploymentsResponse;
 
@@ -30,26 +32,37 @@ pub(super) async fn restore(arguments: &RestoreArguments) -> Result<(), Exit> {
     let cluster = service.list_all().await?;
     let mut export = match from_file {
         Some(export) => export,
-        None => source::read_previous_generation(file, &cluster).await?,
+        None => source::read_latest_generation(file, &cluster).await?,
     };
 
-    inform(change, &format!("restoring the export of {}", export.describe()));
+    report_progress(change, &format!("restoring the export of {}", export.describe()));
     source::warn_of_origin(&export, &cluster);
+    source::warn_of_other_cell(&export, &service).await;
     if export.is_empty() {
         warn(&format!("{} has no stage to restore", file.display()));
     }
-    let is_complete = cluster.may_restore == Some(true);
-    let mut failed = Vec::new();
-    if is_complete {
-        failed = bans::restore(&mut service, change, &export.bans).await?;
+    let mut apis_without_bans = BTreeSet::new();
+    if is_complete(&cluster) {
+        apis_without_bans = bans::restore(&mut service, change, &export.bans).await?;
     } else {
         warn_of_omissions(&export, &cluster);
     }
+    let mut failed: Vec<_> =
+        apis_without_bans.iter().map(|api_id| format!("some bans of {api_id}")).collect();
 
     // Restore in the old order, so that any new deployment numbers keep it.
     export.stages.sort_by_key(|stage| stage.deployment);
-    let mut restorer = StageRestorer::new(service, change, &export, is_complete);
+    let mut restorer = StageRestorer::new(service, change, &export, &cluster);
     for stage in &export.stages {
+        let path = format!("{}/{}", stage.api_id, stage.stage);
+        if apis_without_bans.contains(&stage.api_id) && !change.force {
+            warn(&format!(
+                "{path} is skipped, because it might admit banned clients: add --force to restore \
+                 it without the rejected bans"
+            ));
+            failed.push(path);
+            continue;
+        }
         match restorer.restore(stage).await {
             Ok(()) => (),
             Err(exit @ (Exit::Unavailable | Exit::Unknown)) => {
@@ -57,7 +70,7 @@ pub(super) async fn restore(arguments: &RestoreArguments) -> Result<(), Exit> {
                 return Err(exit);
             }
             // One team's stage must not keep the others down.
-            Err(_) => failed.push(format!("{}/{}", stage.api_id, stage.stage)),
+            Err(_) => failed.push(path),
         }
     }
 
@@ -66,6 +79,11 @@ pub(super) async fn restore(arguments: &RestoreArguments) -> Result<(), Exit> {
     }
     let message = format!("not restored: {}", failed.join(", "));
     Err(fail(Exit::Failed, &message, Some("correct the errors above, and run the command again")))
+}
+
+/// Whether the caller may restore the bans, the earlier deployments and the precedence over files.
+fn is_complete(cluster: &ListDeploymentsResponse) -> bool {
+    cluster.may_restore == Some(true)
 }
 
 /// Warns about the parts of the export that an incomplete restore leaves out.
@@ -85,10 +103,16 @@ fn warn_of_omissions(export: &Export, cluster: &ListDeploymentsResponse) {
         None => "the node has an earlier release",
     };
     warn(&format!("the restore leaves out {}, because {cause}", parts.join(", ")));
+    if !export.apis.is_empty() {
+        warn(
+            "a later restore cannot add the earlier deployments to a stage, unless you first \
+             remove the stage",
+        );
+    }
 }
 
 /// Prints a line of progress. With `--json`, only a person at a terminal gets it.
-fn inform(arguments: &ChangeArguments, line: &str) {
+fn report_progress(arguments: &ChangeArguments, line: &str) {
     if arguments.json {
         print::hint(&print::plain(line));
     } else {

@@ -17,11 +17,12 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use posthorn_config::deployed::locate;
+use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::deployment_service_client::DeploymentServiceClient;
 use posthorn_proto::v1::{
-    DeployRequest, DeployResponse, DeployedApi, DeployedStage, GetDeploymentRequest,
-    ListDeploymentsRequest, ListDeploymentsResponse, RemoveStageRequest, RemoveStageResponse,
-    RestoreBansRequest,
+    DeployRequest, DeployResponse, DeployedApi, DeployedStage, GetClusterRequest,
+    GetDeploymentRequest, ListDeploymentsRequest, ListDeploymentsResponse, RemoveStageRequest,
+    RemoveStageResponse, RestoreBansRequest,
 };
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -150,6 +151,24 @@ impl<'a> DeploymentClient<'a> {
             }
             _ => self.explain(&error.last, file),
         })
+    }
+
+    /// Returns the reasons why a deployment would need `force`. An invalid document has none.
+    pub async fn reasons_for_force(&mut self, request: DeployRequest) -> Result<Vec<String>, Exit> {
+        let request = DeployRequest { dry_run: true, ..request };
+        match self.call(&request, |client, request| client.deploy(request).boxed()).await {
+            Ok(preview) => Ok(preview.needs_force),
+            Err(error) if error.last.code() == Code::InvalidArgument => Ok(Vec::new()),
+            Err(error) => Err(self.explain(&error.last, None)),
+        }
+    }
+
+    /// Returns the cluster's `cell.id`. Returns `None` if it has none, or if the node does not tell.
+    pub async fn cell_id(&self) -> Option<u32> {
+        let mut client = AdminServiceClient::new(self.access.channel.clone());
+        let response = client.get_cluster(self.access.request(GetClusterRequest {}));
+        let response = timeout_at(Instant::now() + ATTEMPT_MAX, response).await.ok()?.ok()?;
+        response.into_inner().cluster?.cell_id
     }
 
     /// Removes a stage. Returns `None` if an attempt has removed it, but the response was lost.

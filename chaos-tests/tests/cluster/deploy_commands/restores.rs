@@ -8,7 +8,9 @@ use posthorn_chaos::authorized;
 use posthorn_chaos::cells::TOKEN;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::commands::CommandOutput;
-use posthorn_chaos::deployments::{DEPLOYER, Deployer, ask, document, granting, rejected, saying};
+use posthorn_chaos::deployments::{
+    DEPLOYER, Deployer, ask, document, granting, rejected, saying, stored,
+};
 use posthorn_chaos::management::ManagementClient;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::within;
@@ -127,6 +129,22 @@ async fn an_interrupted_restore_serves_and_exports_no_earlier_deployment() {
         assert!(ended.code == 1 && ended.stderr.contains(error), "{words}: {ended:?}");
     }
 
+    // A node that has just started lists its problems only after its next periodic check.
+    within("the unfinished restore in the status", async {
+        let remark = "first finish the restore of chat/prod";
+        while !succeed(&cluster, "cluster status").await.stdout.contains(remark) {}
+    })
+    .await;
+    // The node itself rejects a rollback, a promotion and a new document.
+    let deployer = Deployer::at(&cluster, 0).await;
+    let outdated = find_prod(&deployer).await.unwrap().deployment;
+    for request in
+        [stored("chat", 1, "prod"), stored("chat", outdated, "dev"), to_stage("prod", "new")]
+    {
+        let error = rejected(deployer.send(request).await, "DEPLOYMENT_CONFLICT");
+        assert!(error.contains("has not finished"), "{error}");
+    }
+
     let finished = succeed(&cluster, "apis restore all.json").await;
     assert!(finished.stdout.contains("chat: deployment 27 is now 25\n"), "{finished:?}");
     assert_eq!(ask(&cluster, 0, "/chat/prod").await, "27");
@@ -159,7 +177,7 @@ async fn an_edited_stage_wins_and_an_invalid_earlier_deployment_blocks_nothing()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_directory_gives_the_previous_generation_and_an_older_export_a_warning() {
+async fn a_data_directory_gives_its_latest_generation_and_an_older_export_a_warning() {
     let mut cluster = start().await;
     Deployer::at(&cluster, 0).await.deploy("chat", &saying("old")).await;
     succeed(&cluster, "apis export --output old.json").await;
@@ -175,9 +193,80 @@ async fn a_data_directory_gives_the_previous_generation_and_an_older_export_a_wa
     succeed(&cluster, &from_disk).await;
     assert_eq!(ask(&cluster, 0, "/chat/prod").await, "new");
 
-    begin_generation(&mut cluster, 4).await;
+    // An empty generation and a skipped number hide nothing.
+    begin_generation(&mut cluster, 3).await;
+    begin_generation(&mut cluster, 5).await;
+    succeed(&cluster, &from_disk).await;
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "new");
+
+    // The cluster forms again in the latest generation of a saved disk.
+    Deployer::at(&cluster, 0).await.deploy("chat", &saying("latest")).await;
+    cluster.take(0).kill().await;
+    fs::rename(cluster.data_dir(0), cluster.folder().join("saved")).unwrap();
+    cluster.bring_up([0]).await;
     let missing = run(&cluster, OPERATOR, &from_disk).await;
     assert!(missing.code == 2 && missing.stderr.contains("disk has survived"), "{missing:?}");
+    succeed(&cluster, "apis restore saved").await;
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "latest");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_does_not_silently_replace_a_file_that_requires_credentials() {
+    let mut cluster = start().await;
+    for stage in ["dev", "prod"] {
+        Deployer::at(&cluster, 0).await.send(to_stage(stage, "open")).await.unwrap();
+    }
+    for command in
+        ["apis export --output all.json", "apis remove chat/dev", "apis remove chat/prod"]
+    {
+        succeed(&cluster, command).await;
+    }
+    let mut api = saying("file");
+    api["routes"]["$connect"] = json!({ "authorization_type": "AWS_IAM" });
+    let file = cluster.folder().join("teams/chat.yaml");
+    fs::write(file, json!({ "apis": { "chat": api } }).to_string()).unwrap();
+    cluster.take(0).kill().await;
+    cluster.bring_up([0]).await;
+
+    // In the same cluster, the file has got its ID rightfully.
+    let same = run(&cluster, OPERATOR, "apis restore all.json --force").await;
+    assert!(same.code == 1 && same.stderr.contains("DEPLOYMENT_CONFLICT"), "{same:?}");
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "403");
+
+    // The file has no stage `dev`, which is restored first.
+    lose_disk(&mut cluster).await;
+    let unforced = run(&cluster, OPERATOR, "apis restore all.json").await;
+    assert!(unforced.stderr.contains("not restored: chat/dev, chat/prod\n"), "{unforced:?}");
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "403");
+    succeed(&cluster, "apis restore all.json --force").await;
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "open");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_bans_hold_back_their_stages_and_a_missing_history_is_reported() {
+    let mut cluster = start().await;
+    for word in ["one", "two"] {
+        Deployer::at(&cluster, 0).await.deploy("chat", &saying(word)).await;
+    }
+    succeed(&cluster, "bans block --api-id chat --stage prod --user eve").await;
+    succeed(&cluster, "apis export --output all.json").await;
+    let mut export: Value = succeed(&cluster, "apis export").await.stdout.parse().unwrap();
+    export["bans"][0]["made_by"] = "x".repeat(4097).into();
+    fs::write(cluster.folder().join("bad.json"), export.to_string()).unwrap();
+
+    lose_disk(&mut cluster).await;
+    let skipped = run(&cluster, OPERATOR, "apis restore bad.json").await;
+    assert!(skipped.code == 1 && skipped.stderr.contains("chat/prod is skipped"), "{skipped:?}");
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "503");
+    assert_eq!(run(&cluster, OPERATOR, "apis restore bad.json --force").await.code, 1);
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "two");
+    assert_eq!(succeed(&cluster, "apis restore all.json").await.stderr, "");
+
+    succeed(&cluster, "apis remove chat/prod").await;
+    let by_team = run(&cluster, DEPLOYER, "apis restore all.json").await;
+    assert!(by_team.stderr.contains("a later restore cannot add"), "{by_team:?}");
+    let repeated = succeed(&cluster, "apis restore all.json").await;
+    assert!(repeated.stderr.contains("lacks the export's earlier deployments"), "{repeated:?}");
 }
 
 async fn start() -> Cluster {

@@ -64,6 +64,7 @@ export const problemText = ({ nodeIds, text }) => withCode(sentence(`${nodesName
  */
 export function healthOf(stage) {
   const { served, deployed, deployedApi, problems } = stage;
+  if (deployed?.isRestoring) return { level: 'warn', text: 'being restored' };
   if (deployed?.isClosing) return { level: 'warn', text: 'being removed' };
   if (unserved(stage).length) return { level: 'bad', text: 'not served' };
   if (isFailing(served)) return { level: 'bad', text: 'failing' };

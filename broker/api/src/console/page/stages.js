@@ -38,7 +38,9 @@ const actions = ({ apiId, name, deployedApi, deployed }, tryAddress) => {
   const isServed = endpoints.stages.some((/** @type {Answer} */ own) => own.api === apiId && own.stage === name);
   const tryIt = isServed && !deployed?.isClosing && h('a', { id: 'try', class: 'button', href: tryAddress }, 'Try it');
   if (!deployed || !deployedApi?.mayDeploy) return [tryIt];
-  const removal = button(deployed.isClosing ? 'Finish removal' : 'Remove', oneAtATime(() => remove(deployedApi, deployed)), { id: 'remove', class: 'danger' });
+  // A stage that is being restored counts as closing, too.
+  const isBeingRemoved = deployed.isClosing && !deployed.isRestoring;
+  const removal = button(isBeingRemoved ? 'Finish removal' : 'Remove', oneAtATime(() => remove(deployedApi, deployed)), { id: 'remove', class: 'danger' });
   if (deployed.isClosing) return [removal];
   return [
     tryIt,

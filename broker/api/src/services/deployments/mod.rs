@@ -47,6 +47,8 @@ use crate::services::deployments::replies::to_status;
 use crate::services::grpc_service::grpc_service;
 
 const NOTE_BYTES_MAX: usize = 256;
+/// The limit for the name of an author in a backup. It is far above the names that callers have.
+const AUTHOR_BYTES_MAX: usize = 4096;
 /// A call ends up to this long before its deadline, so that its caller still learns how far it has
 /// come.
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(500);
@@ -89,12 +91,12 @@ impl DeploymentApi {
             access.require_restore()?;
         }
         let (mut deploy_request, warnings) = self.parse_deploy_request(request, &access).await?;
-        let restored_documents = match restored {
-            Some(restored) => {
-                restore::add_to(&mut deploy_request, restored, self.deployer()).await?
-            }
-            None => Vec::new(),
-        };
+        let mut restored_documents = Vec::new();
+        if let Some(mut restored) = restored {
+            restored_documents =
+                restore::take_documents(&mut restored, &deploy_request, self.deployer()).await?;
+            deploy_request = restore::to_restore(deploy_request, &restored, &restored_documents)?;
+        }
 
         let mut audit = audit.begin();
         let result = self.deployer().deploy(&deploy_request, deadline).await;
@@ -217,8 +219,11 @@ impl DeploymentApi {
             .with_audience(format_args!("{} bans", request.get_ref().bans.len()));
         self.access(&request)?.require_restore()?;
         let deadline = work_deadline(&request);
-        let decoded = request.into_inner().bans.into_iter().map(bans::decode);
-        let decoded = decoded.collect::<Result<_, _>>()?;
+        let batch = request.into_inner().bans;
+        if batch.iter().any(|ban| ban.made_by.len() > AUTHOR_BYTES_MAX) {
+            return Err(invalid("made_by: has more than 4096 bytes"));
+        }
+        let decoded = batch.into_iter().map(bans::decode).collect::<Result<_, _>>()?;
 
         let audit = audit.begin();
         let restored = bans::with_deadline(deadline, self.engine.bans.restore(decoded, deadline));

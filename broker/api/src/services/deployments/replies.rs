@@ -129,6 +129,7 @@ pub(super) fn code_and_reason(error: &DeployError) -> (Code, &'static str) {
             DeployRejection::UnknownDeployment(_) => (Code::NotFound, "UNKNOWN_DEPLOYMENT"),
             DeployRejection::UnknownStage => (Code::NotFound, "UNKNOWN_STAGE"),
             DeployRejection::Closing(_)
+            | DeployRejection::Restoring(_)
             | DeployRejection::SimilarId
             | DeployRejection::TooManyApis
             | DeployRejection::QuotaReached(_)

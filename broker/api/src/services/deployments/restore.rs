@@ -12,28 +12,35 @@ use posthorn_proto::v1::RestoredStage;
 use tonic::Status;
 
 use crate::services::deployments::replies::to_status;
-use crate::services::deployments::{NOTE_BYTES_MAX, invalid};
+use crate::services::deployments::{AUTHOR_BYTES_MAX, NOTE_BYTES_MAX, invalid};
 
-/// Turns `request` into a restore. Returns the stored form of each of the backup's deployments, or
-/// `None` for one that is unreadable, and therefore left out.
-pub(super) async fn add_to(
-    request: &mut DeployRequest,
-    mut restored: RestoredStage,
+/// Moves the documents out of `restored`, and returns the stored form of each. An unreadable one
+/// becomes `None`, and is left out of the restore.
+pub(super) async fn take_documents(
+    restored: &mut RestoredStage,
+    request: &DeployRequest,
     deployer: &Deployer,
 ) -> Result<Vec<Option<StoredDocument>>, Status> {
-    let stages = &request.deploy.stages;
-    let Some(stage) = stages.first().filter(|_| stages.len() == 1).cloned() else {
-        return Err(invalid("stages: a restore needs exactly one"));
-    };
     if restored.deployments.len().max(restored.history.len()) > DEPLOYMENTS_MAX {
         return Err(invalid("restore: has more than 25 deployments, or entries of history"));
     }
-
     let texts = restored.deployments.iter_mut().map(|stored| std::mem::take(&mut stored.document));
-    let documents = deployer.read_unchecked(request.api.clone(), texts.collect());
-    let documents = documents.await.map_err(to_status)?;
+    deployer.read_unchecked(request.api.clone(), texts.collect()).await.map_err(to_status)
+}
+
+/// Converts an ordinary request to a restore. `documents` is the result of [`take_documents`].
+pub(super) fn to_restore(
+    mut request: DeployRequest,
+    restored: &RestoredStage,
+    documents: &[Option<StoredDocument>],
+) -> Result<DeployRequest, Status> {
+    let mut stages = request.deploy.stages.iter().cloned();
+    let (Some(stage), None) = (stages.next(), stages.next()) else {
+        return Err(invalid("stages: a restore needs exactly one"));
+    };
+
     let mut deployments = BTreeMap::new();
-    for (stored, document) in restored.deployments.iter().zip(&documents) {
+    for (stored, document) in restored.deployments.iter().zip(documents) {
         let authorship = parse_authorship(&stored.author, stored.at_ms, &stored.note)?;
         if let Some(document) = document.clone() {
             deployments.insert(stored.number, Deployment { document, authorship });
@@ -77,12 +84,15 @@ pub(super) async fn add_to(
         precedence,
         quota: request.deploy.quota.clone(),
     });
-    Ok(documents)
+    Ok(request)
 }
 
 fn parse_authorship(author: &str, at_ms: i64, note: &str) -> Result<Authorship, Status> {
     if note.len() > NOTE_BYTES_MAX {
         return Err(invalid("restore: a note has more than 256 bytes"));
+    }
+    if author.len() > AUTHOR_BYTES_MAX {
+        return Err(invalid("restore: an author has more than 4096 bytes"));
     }
     Ok(Authorship { author: author.into(), at_ms: at_ms.cast_unsigned(), note: note.into() })
 }

@@ -190,6 +190,11 @@ pub enum DeployRejection {
     UnknownStage,
     #[error("stages: the removal of `{0}` has begun: repeat it until it succeeds")]
     Closing(Arc<str>),
+    #[error(
+        "stages: the restore of `{0}` has not finished: repeat it with the permission `admin`, or \
+         remove the stage"
+    )]
+    Restoring(Arc<str>),
     #[error("api_id: differs only in case from the ID of another API")]
     SimilarId,
     #[error("api_id: the cluster already has {APIS_MAX} deployed APIs: remove one")]

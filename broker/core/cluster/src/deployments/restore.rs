@@ -17,6 +17,7 @@
 //! Invariants:
 //!
 //! * A stage is served only with the backup's current deployment, wherever the restore stops.
+//!   Until then, [`check_ordinary_deploy`] keeps other calls from using the stage.
 //! * Each step depends only on the stored state, so a later call continues an interrupted one.
 //! * A restore changes no stage that is served, and displaces no stored deployment for the sake of
 //!   an earlier one.
@@ -175,42 +176,67 @@ impl StageRestore {
         deployments: &Deployments,
         api: Option<&DeployedApi>,
     ) -> Option<DeploymentChange> {
-        if let Some(api) = api
-            && let Some(placeholder) = api.stages.get(PLACEHOLDER_STAGE)
-            && api.stages.len() > 1
-        {
-            return Some(self.removal(api, PLACEHOLDER_STAGE, placeholder));
+        if let Some(removal) = api.and_then(|api| self.remove_placeholder(api)) {
+            return Some(removal);
         }
         if self.served_stage(api).is_some() {
             return None;
         }
-
-        // Discard what the restore of another backup has left: the whole API if it serves nothing,
-        // and otherwise this stage.
-        if let Some(api) = api
-            && api.stages.values().all(|stage| stage.is_restoring)
-            && !self.past.begins_with_deployments_of(api)
-        {
-            let (name, stage) = api.stages.first_key_value()?;
-            return Some(self.removal(api, name, stage));
-        }
-        let stage = api.and_then(|api| api.stages.get(&self.stage));
-        if let Some((api, stage)) = api.zip(stage)
-            && (stage.closing_since.is_some() || !self.past.begins_with_history_of(api, stage))
-        {
-            return Some(self.removal(api, &self.stage, stage));
+        if let Some(removal) = api.and_then(|api| self.remove_other_backup(api)) {
+            return Some(removal);
         }
         if !self.past.fits_into(api) {
             return None;
         }
-
-        if let Some(deployment) = self.past.missing_in(api).next() {
-            let stage = if api.is_none() { Some(PLACEHOLDER_STAGE) } else { None };
-            let source = DocumentSource::New(deployment.document.clone());
-            return Some(self.replay(deployments, source, &deployment.authorship, stage));
+        if let Some(change) = self.store_next_deployment(deployments, api) {
+            return Some(change);
         }
-        let entry = self.past.history.get(stage.map_or(0, |stage| stage.history.len()))?;
-        let source = DocumentSource::Stored(number_of(api?, &entry.document)?);
+        self.replay_next_assignment(deployments, api?)
+    }
+
+    /// Returns a change that removes the placeholder, once another stage keeps the API alive.
+    fn remove_placeholder(&self, api: &DeployedApi) -> Option<DeploymentChange> {
+        let placeholder = api.stages.get(PLACEHOLDER_STAGE)?;
+        (api.stages.len() > 1).then(|| self.removal(api, PLACEHOLDER_STAGE, placeholder))
+    }
+
+    /// Returns a change that removes what the restore of another backup has left: the whole API if
+    /// it serves nothing, and otherwise this stage.
+    fn remove_other_backup(&self, api: &DeployedApi) -> Option<DeploymentChange> {
+        let serves_nothing = api.stages.values().all(|stage| stage.is_restoring);
+        if serves_nothing && !self.past.begins_with_deployments_of(api) {
+            let (name, stage) = api.stages.first_key_value()?;
+            return Some(self.removal(api, name, stage));
+        }
+
+        let stage = api.stages.get(&self.stage)?;
+        if stage.closing_since.is_none() && self.past.begins_with_history_of(api, stage) {
+            return None;
+        }
+        Some(self.removal(api, &self.stage, stage))
+    }
+
+    /// Returns the change that stores the oldest deployment that the API lacks.
+    fn store_next_deployment(
+        &self,
+        deployments: &Deployments,
+        api: Option<&DeployedApi>,
+    ) -> Option<DeploymentChange> {
+        let deployment = self.past.missing_in(api).next()?;
+        let stage = if api.is_none() { Some(PLACEHOLDER_STAGE) } else { None };
+        let source = DocumentSource::New(deployment.document.clone());
+        Some(self.replay(deployments, source, &deployment.authorship, stage))
+    }
+
+    /// Returns the change that adds the next entry to the stage's history.
+    fn replay_next_assignment(
+        &self,
+        deployments: &Deployments,
+        api: &DeployedApi,
+    ) -> Option<DeploymentChange> {
+        let replayed = api.stages.get(&self.stage).map_or(0, |stage| stage.history.len());
+        let entry = self.past.history.get(replayed)?;
+        let source = DocumentSource::Stored(number_of(api, &entry.document)?);
         Some(self.replay(deployments, source, &entry.authorship, Some(&self.stage)))
     }
 
@@ -257,6 +283,21 @@ impl StageRestore {
             precedence,
         }
     }
+}
+
+/// Rejects a deployment that is not part of a restore, if it changes a restoring stage or promotes
+/// that stage's deployment. The history of such a stage is incomplete, so a rollback or a promotion
+/// would serve an outdated deployment.
+///
+/// The caller checks this instead of the log, because release 0.8.0 must apply the log alike.
+pub fn check_ordinary_deploy(api: &DeployedApi, deploy: &Deploy) -> Result<(), DeployRejection> {
+    for (name, stage) in api.stages.iter().filter(|(_, stage)| stage.is_restoring) {
+        let is_source = deploy.source == DocumentSource::Stored(stage.current());
+        if is_source || deploy.stages.contains(name) {
+            return Err(DeployRejection::Restoring(name.clone()));
+        }
+    }
+    Ok(())
 }
 
 fn number_of(api: &DeployedApi, document: &StoredDocument) -> Option<u64> {

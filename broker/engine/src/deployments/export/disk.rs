@@ -3,6 +3,7 @@
 //! Each *generation* of a cluster has its own log. That of generation 0 is in the data directory
 //! itself, and the others are in its folders `generation-N`.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use std::{env, fs, io};
@@ -31,17 +32,34 @@ pub fn read_stopped_node(
     data_dir: &Path,
     generation: Option<u64>,
 ) -> Result<Export, DiskExportError> {
-    let latest = latest_generation(data_dir)
-        .map_err(|error| DiskExportError { folder: data_dir.to_owned(), cause: error.into() })?;
+    let latest = generations_in(data_dir)?.pop_last().unwrap_or(0);
     let folder = folder_of(data_dir, generation.unwrap_or(latest));
     read_folder(&folder, &[env::temp_dir(), SHARED_MEMORY.into()])
 }
 
-/// Exports one generation from a data directory, in which a node may be running a later one. If no
-/// other folder can take a temporary copy of the log, the data directory does. Blocks.
-pub fn read_data_dir(data_dir: &Path, generation: u64) -> Result<Export, DiskExportError> {
+/// Exports what a new cluster is to get from a data directory: the latest generation that is not
+/// empty, and belongs to another cluster. Returns `None` if there is none.
+///
+/// A node of the new cluster may be running in the directory. If no other folder can take a
+/// temporary copy of the log, the data directory does. Blocks.
+pub fn read_data_dir(
+    data_dir: &Path,
+    new_cluster_id: &str,
+    new_generation: u64,
+) -> Result<Option<Export>, DiskExportError> {
     let temporary_parents = [env::temp_dir(), SHARED_MEMORY.into(), data_dir.to_owned()];
-    read_folder(&folder_of(data_dir, generation), &temporary_parents)
+    for generation in generations_in(data_dir)?.into_iter().rev() {
+        match read_folder(&folder_of(data_dir, generation), &temporary_parents) {
+            Ok(export) if export.is_empty() || export.cluster_id() == new_cluster_id => (),
+            Ok(export) => return Ok(Some(export)),
+            Err(DiskExportError { cause: SalvageError::NoCluster, .. }) => (),
+            Err(DiskExportError { cause: SalvageError::Running, .. })
+                if generation == new_generation => {}
+            // An earlier generation would be outdated, so it must not replace an unreadable one.
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
 }
 
 /// Exports the folder of one generation.
@@ -67,12 +85,15 @@ fn read_folder(folder: &Path, temporary_parents: &[PathBuf]) -> Result<Export, D
         .map_err(|error| failed(io::Error::from(error).into()))
 }
 
-fn latest_generation(data_dir: &Path) -> io::Result<u64> {
-    let mut latest = 0;
-    for entry in fs::read_dir(data_dir)? {
-        latest = latest.max(generation_of(&entry?.path()).unwrap_or(0));
+/// Returns the generations that have a folder. Generation 0 always has one.
+fn generations_in(data_dir: &Path) -> Result<BTreeSet<u64>, DiskExportError> {
+    let failed =
+        |error: io::Error| DiskExportError { folder: data_dir.to_owned(), cause: error.into() };
+    let mut generations = BTreeSet::from([0]);
+    for entry in fs::read_dir(data_dir).map_err(failed)? {
+        generations.extend(generation_of(&entry.map_err(failed)?.path()));
     }
-    Ok(latest)
+    Ok(generations)
 }
 
 fn folder_of(data_dir: &Path, generation: u64) -> PathBuf {

@@ -1,11 +1,13 @@
 //! Restores the bans of an *export* (a backup), in batches.
 
+use std::collections::BTreeSet;
+
 use posthorn_base::clock::epoch_ms;
 use posthorn_config::deployed::{BanKind, ExportedBan};
 use posthorn_proto::v1::ban::Subject;
 use posthorn_proto::v1::{Ban, RestoreBansRequest};
 
-use super::inform;
+use super::report_progress;
 use crate::cli::Exit;
 use crate::cli::deployments::arguments::ChangeArguments;
 use crate::cli::deployments::service::DeploymentClient;
@@ -15,27 +17,27 @@ const BATCH_BANS_MAX: usize = 1000;
 /// A batch ends once its texts have this size, which is half of what a node accepts.
 const BATCH_BYTES: usize = 512 * 1024;
 
-/// Restores the bans that have not ended. Returns a description for each API with rejected bans.
+/// Restores the bans that have not ended. Returns the IDs of the APIs with rejected bans.
 pub(super) async fn restore(
     service: &mut DeploymentClient<'_>,
     arguments: &ChangeArguments,
     exported: &[ExportedBan],
-) -> Result<Vec<String>, Exit> {
+) -> Result<BTreeSet<String>, Exit> {
     let now_s = epoch_ms() / 1000;
     let mut bans: Vec<_> =
         exported.iter().filter(|ban| ban.until_s.is_none_or(|until_s| now_s < until_s)).collect();
     if bans.is_empty() {
-        return Ok(Vec::new());
+        return Ok(BTreeSet::new());
     }
     let count = plural(bans.len() as u64, "ban");
     if arguments.dry_run {
-        inform(arguments, &format!("dry run: {count} would be restored"));
-        return Ok(Vec::new());
+        report_progress(arguments, &format!("dry run: {count} would be restored"));
+        return Ok(BTreeSet::new());
     }
 
     // An API's revocations come first, because only blocks may use the reserve beyond its limit.
     bans.sort_by(|left, right| batch_key(left).cmp(&batch_key(right)));
-    let mut failed = Vec::new();
+    let mut failed = BTreeSet::new();
     for mut rest in bans.chunk_by(|left, right| batch_key(left) == batch_key(right)) {
         while let Some(first) = rest.first() {
             let (batch, later) = rest.split_at(batch_length(rest));
@@ -44,14 +46,15 @@ pub(super) async fn restore(
             match service.restore_bans(&request).await {
                 Ok(()) => (),
                 Err(exit @ (Exit::Unavailable | Exit::Unknown)) => return Err(exit),
-                Err(_) => failed.push(format!("some bans of {}", first.api_id)),
+                Err(_) => {
+                    failed.insert(first.api_id.clone());
+                }
             }
         }
     }
 
-    failed.dedup();
     if failed.is_empty() {
-        inform(arguments, &format!("restored {count}"));
+        report_progress(arguments, &format!("restored {count}"));
     }
     Ok(failed)
 }

@@ -11,6 +11,7 @@ use posthorn_proto::v1::ListDeploymentsResponse;
 
 use crate::cli::Exit;
 use crate::cli::deployments::arguments::RestoreArguments;
+use crate::cli::deployments::service::DeploymentClient;
 use crate::cli::deployments::{fail, invalid_file, warn};
 
 const USE_ANOTHER_NODE: &str =
@@ -33,9 +34,8 @@ pub(super) fn read_file(arguments: &RestoreArguments) -> Result<Export, Exit> {
     })
 }
 
-/// Reads the generation before the cluster's own from a data directory. For a cluster in its first
-/// generation, the directory is that of a stopped node of another cluster.
-pub(super) async fn read_previous_generation(
+/// Reads the latest generation in a data directory that is not empty, and is not the cluster's own.
+pub(super) async fn read_latest_generation(
     data_dir: &Path,
     cluster: &ListDeploymentsResponse,
 ) -> Result<Export, Exit> {
@@ -45,19 +45,32 @@ pub(super) async fn read_previous_generation(
         let advice = "write a file with `posthorn apis export --data-dir`, and restore that";
         return Err(fail(Exit::Usage, &message, Some(advice)));
     };
-    let previous = generation.saturating_sub(1);
 
-    let folder = data_dir.to_owned();
-    let read = tokio::task::spawn_blocking(move || read_data_dir(&folder, previous.into()));
+    let (folder, id) = (data_dir.to_owned(), cluster_id(cluster).to_owned());
+    let read = tokio::task::spawn_blocking(move || read_data_dir(&folder, &id, generation.into()));
     let export = read.await.map_err(|error| fail(Exit::Failed, &error.to_string(), None))?;
     let export =
         export.map_err(|error| fail(Exit::Usage, &error.to_string(), Some(USE_ANOTHER_NODE)))?;
-    // A disk that replaced a lost one has an empty generation.
-    if export.is_empty() {
-        let message = format!("{name}: generation {previous} has no stage and no ban");
-        return Err(fail(Exit::Usage, &message, Some(USE_ANOTHER_NODE)));
+    export.ok_or_else(|| {
+        let message = format!("{name}: has no stage and no ban of an earlier cluster");
+        fail(Exit::Usage, &message, Some(USE_ANOTHER_NODE))
+    })
+}
+
+/// Returns the ID of the running cluster, with which each of its revisions begins.
+pub(super) fn cluster_id(cluster: &ListDeploymentsResponse) -> &str {
+    cluster.absent_revision.split_once('-').map_or("", |(id, _)| id)
+}
+
+/// Warns if the export is of another *cell* (one of several linked clusters).
+pub(super) async fn warn_of_other_cell(export: &Export, service: &DeploymentClient<'_>) {
+    let exported = export.origin.as_ref().map_or(0, |origin| origin.cell);
+    if exported != 0
+        && let Some(cell) = service.cell_id().await
+        && cell != exported
+    {
+        warn(&format!("the export is of cell {exported}, but this is cell {cell}"));
     }
-    Ok(export)
 }
 
 /// Warns if the export is incomplete, or is probably not the one that the user needs.

@@ -7,12 +7,16 @@
 use std::collections::BTreeSet;
 use std::slice;
 
-use posthorn_config::deployed::{Document, Export, ExportedApi, ExportedStage};
+use posthorn_config::deployed::{
+    Document, Export, ExportedApi, ExportedAssignment, ExportedPrecedence, ExportedStage,
+};
 use posthorn_proto::v1::deploy_request::Source;
 use posthorn_proto::v1::{
-    DeployRequest, DeployedStage, RestoredDeployment, RestoredStage, StageChange,
+    DeployRequest, DeployedApi, DeployedStage, ListDeploymentsResponse, RestoredDeployment,
+    RestoredStage, StageChange,
 };
 
+use super::{is_complete, source};
 use crate::cli::Exit;
 use crate::cli::deployments::arguments::ChangeArguments;
 use crate::cli::deployments::change::CheckedChange;
@@ -24,10 +28,12 @@ pub(super) struct StageRestorer<'a> {
     service: DeploymentClient<'a>,
     arguments: &'a ChangeArguments,
     export: &'a Export,
-    /// Whether the caller may restore the earlier deployments and the precedence over files.
-    is_complete: bool,
-    /// The API and the old number of each deployment whose fate has been printed.
-    reported: BTreeSet<(&'a str, u64)>,
+    /// The APIs whose earlier deployments are restored. Empty if the caller may not do that.
+    exported_apis: &'a [ExportedApi],
+    /// Whether the export was taken from the running cluster.
+    is_same_cluster: bool,
+    /// The API and the old number of each deployment whose new number has been printed.
+    renumbered: BTreeSet<(&'a str, u64)>,
 }
 
 impl<'a> StageRestorer<'a> {
@@ -35,63 +41,114 @@ impl<'a> StageRestorer<'a> {
         service: DeploymentClient<'a>,
         arguments: &'a ChangeArguments,
         export: &'a Export,
-        is_complete: bool,
+        cluster: &ListDeploymentsResponse,
     ) -> StageRestorer<'a> {
-        StageRestorer { service, arguments, export, is_complete, reported: BTreeSet::new() }
+        StageRestorer {
+            service,
+            arguments,
+            export,
+            exported_apis: if is_complete(cluster) { export.apis.as_slice() } else { &[] },
+            is_same_cluster: export.cluster_id() == source::cluster_id(cluster),
+            renumbered: BTreeSet::new(),
+        }
     }
 
     /// Deploys one exported stage, unless the cluster already serves a stage of that name.
     pub(super) async fn restore(&mut self, exported: &ExportedStage) -> Result<(), Exit> {
-        let ExportedStage { api_id, stage, note, document, .. } = exported;
-        let StageRestorer { arguments, export, is_complete, .. } = *self;
-        let past = export.apis.iter().find(|api| is_complete && api.api_id == *api_id);
+        let ExportedStage { api_id, stage, .. } = exported;
         let mut listed = self.service.list(api_id).await?;
         // The list has at most this one API.
         let mut api = listed.apis.pop().unwrap_or_default();
-        let revision = if api.stages.is_empty() { listed.absent_revision } else { api.revision };
+        let revision =
+            if api.stages.is_empty() { listed.absent_revision } else { api.revision.clone() };
         // A stage that an interrupted restore has left counts as missing.
         api.stages.retain(|existing| !existing.is_restoring);
         if let Some(existing) = api.stages.iter().find(|existing| existing.name == *stage) {
-            return self.keep(exported, existing, past).await;
+            self.compare_with_existing(exported, existing).await?;
+            return self.restore_precedence(exported, existing).await;
         }
 
-        let source = Source::Document(document.to_string());
-        let mut request = arguments.request(api_id, source, slice::from_ref(stage));
-        request.note.clone_from(arguments.note.as_ref().unwrap_or(note));
-        request.expected_revision = revision;
-        if let Some(past) = past {
-            request.restore = Some(restored_stage(past, stage, arguments.note.as_ref()));
-            request.behind_file |=
-                past.precedence.as_ref().is_some_and(|precedence| precedence.is_behind_file);
+        if api.stages.is_empty() {
+            self.check_other_stages(exported).await?;
         }
-
-        // If an API has only one stage, Web PubSub's clients can reach it at a short URL. Adding a
-        // second stage can remove that URL, which needs `force`. If all existing stages are from the
-        // export, nothing is lost, because the exported API did not have that URL either. Likewise,
-        // the exported cluster has already compared the API with a file that hides it.
-        let is_exported = |name: &str| {
-            export.stages.iter().any(|other| other.api_id == *api_id && other.stage == name)
+        let request = DeployRequest {
+            expected_revision: revision,
+            force: self.arguments.force || self.loses_only_short_url(&api),
+            ..self.request_for(exported)
         };
-        let is_as_exported = (past.is_some() || !api.stages.is_empty())
-            && api.stages.iter().all(|existing| is_exported(&existing.name));
-        // With `--behind-file`, `force` would also override the check for a conflicting
-        // configuration file.
-        request.force |= !arguments.behind_file && is_as_exported;
-
-        let change = CheckedChange::check(&mut self.service, arguments, request, None).await?;
+        let change = CheckedChange::check(&mut self.service, self.arguments, request, None).await?;
         let response = change.apply(&mut self.service).await?;
-        if let Some(past) = past {
-            self.report_new_numbers(past, &response.restored_deployments);
+        if let Some(exported_api) = self.exported_api(api_id) {
+            self.report_new_numbers(exported_api, &response.restored_deployments);
         }
         Ok(())
     }
 
-    /// Reports a stage that already exists, and restores only its precedence over files.
-    async fn keep(
+    /// Returns the request that creates a stage.
+    fn request_for(&self, exported: &ExportedStage) -> DeployRequest {
+        let ExportedStage { api_id, stage, note, document, .. } = exported;
+        let new_note = self.arguments.note.as_ref();
+        let source = Source::Document(document.to_string());
+        let mut request = self.arguments.request(api_id, source, slice::from_ref(stage));
+        request.note.clone_from(new_note.unwrap_or(note));
+        if let Some(api) = self.exported_api(api_id) {
+            let is_first = self.is_first(exported);
+            request.restore =
+                Some(RestoredStage { is_first, ..restored_stage(api, stage, new_note) });
+        }
+        if self.precedence(api_id).is_some_and(|precedence| precedence.is_behind_file) {
+            request.behind_file = true;
+        }
+        request
+    }
+
+    /// Whether a further stage of `api` may be forced without the user's consent.
+    ///
+    /// If an API has only one stage, Web PubSub's clients can reach it at a short URL. Adding a
+    /// second stage can remove that URL, which needs `force`. If all existing stages are from the
+    /// export, nothing is lost, because the exported API did not have that URL either.
+    fn loses_only_short_url(&self, api: &DeployedApi) -> bool {
+        // `force` would also override the comparison with a file that has the same ID.
+        if api.stages.is_empty() || api.is_hidden_by_file || self.arguments.behind_file {
+            return false;
+        }
+        api.stages.iter().all(|existing| {
+            let mut stages = self.export.stages.iter();
+            stages.any(|other| other.api_id == api.api_id && other.stage == existing.name)
+        })
+    }
+
+    /// Fails if another stage of a new API needs `--force`, such as for losing a file's authorizer.
+    ///
+    /// The first stage can take the API's ID from a file. The nodes then reject that file, and can
+    /// no longer compare the other stages with it.
+    async fn check_other_stages(&mut self, first: &ExportedStage) -> Result<(), Exit> {
+        let ExportedStage { api_id, stage, .. } = first;
+        if self.arguments.force || self.precedence(api_id).is_none() {
+            return Ok(());
+        }
+        let export = self.export;
+        for other in &export.stages {
+            if other.api_id != *api_id || other.stage == *stage {
+                continue;
+            }
+            let request = self.request_for(other);
+            let reasons = self.service.reasons_for_force(request).await?;
+            if !reasons.is_empty() {
+                let reasons = reasons.join(", and ");
+                let what = format!("NEEDS_FORCE: {api_id}/{stage} is skipped, because {reasons}");
+                return Err(fail(Exit::Failed, &what, Some("if you intend this, add --force")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints whether a stage that already exists differs from the export. Fails if it is being
+    /// removed.
+    async fn compare_with_existing(
         &mut self,
         exported: &ExportedStage,
         existing: &DeployedStage,
-        past: Option<&ExportedApi>,
     ) -> Result<(), Exit> {
         let ExportedStage { api_id, stage, document, .. } = exported;
         if existing.is_closing {
@@ -99,41 +156,78 @@ impl<'a> StageRestorer<'a> {
             return Err(fail(Exit::Failed, &what, Some("finish that with `posthorn apis remove`")));
         }
 
+        let remedy = format!(
+            "run `posthorn apis remove {api_id}/{stage}`, which closes its connections, and \
+             restore again"
+        );
         let current = self.service.document(api_id, existing.deployment).await?;
         if Document::to_stored_tree(api_id, current) != *document {
             warn(&format!(
                 "{api_id}/{stage} is kept, although it differs from the export. To get the \
-                 export's version, run `posthorn apis remove {api_id}/{stage}`, which closes its \
-                 connections, and restore again"
+                 export's version, {remedy}"
             ));
-        } else if !self.arguments.json {
+            return Ok(());
+        }
+        if !self.arguments.json {
             report(&format!("{api_id}/{stage} already has this document"));
         }
-
-        if let Some(past) = past
-            && !self.arguments.dry_run
-        {
-            let is_first = is_first(past, stage);
-            let request = DeployRequest {
-                api_id: api_id.clone(),
-                source: Some(Source::Deployment(existing.deployment)),
-                stages: vec![stage.clone()],
-                restore: Some(RestoredStage { is_first, ..RestoredStage::default() }),
-                ..DeployRequest::default()
-            };
-            self.service.deploy(&request, None).await?;
+        if self.exported_api(api_id).is_some_and(|api| lacks_history(existing, api)) {
+            warn(&format!(
+                "{api_id}/{stage} lacks the export's earlier deployments, so you cannot roll back \
+                 to them. To get them, {remedy}"
+            ));
         }
         Ok(())
     }
 
+    /// Restores the precedence over files of a stage that already exists.
+    async fn restore_precedence(
+        &mut self,
+        exported: &ExportedStage,
+        existing: &DeployedStage,
+    ) -> Result<(), Exit> {
+        if self.arguments.dry_run || self.exported_api(&exported.api_id).is_none() {
+            return Ok(());
+        }
+        let is_first = self.is_first(exported);
+        let request = DeployRequest {
+            api_id: exported.api_id.clone(),
+            source: Some(Source::Deployment(existing.deployment)),
+            stages: vec![exported.stage.clone()],
+            force: self.arguments.force,
+            restore: Some(RestoredStage { is_first, ..RestoredStage::default() }),
+            ..DeployRequest::default()
+        };
+        self.service.deploy(&request, None).await?;
+        Ok(())
+    }
+
+    fn exported_api(&self, api_id: &str) -> Option<&'a ExportedApi> {
+        self.exported_apis.iter().find(|api| api.api_id == api_id)
+    }
+
+    /// Returns the precedence over files that the API gets back, if any.
+    fn precedence(&self, api_id: &str) -> Option<&'a ExportedPrecedence> {
+        // This cluster has lost nothing. So a file can only have got a name after a user freed it.
+        if self.is_same_cluster {
+            return None;
+        }
+        self.exported_api(api_id)?.precedence.as_ref()
+    }
+
+    /// Whether the stage had its name before any file. `None` if no precedence is restored.
+    fn is_first(&self, exported: &ExportedStage) -> Option<bool> {
+        Some(self.precedence(&exported.api_id)?.first_stages.contains(&exported.stage))
+    }
+
     /// Prints each deployment whose number has changed. `numbers` has the new ones, in the order of
     /// the export.
-    fn report_new_numbers(&mut self, past: &'a ExportedApi, numbers: &[u64]) {
-        let api_id = past.api_id.as_str();
-        for (deployment, &new) in past.deployments.iter().zip(numbers) {
+    fn report_new_numbers(&mut self, api: &'a ExportedApi, numbers: &[u64]) {
+        let api_id = api.api_id.as_str();
+        for (deployment, &new) in api.deployments.iter().zip(numbers) {
             let old = deployment.number;
             // 0 means that the deployment is left out, about which the node has warned.
-            if new != old && new != 0 && self.reported.insert((api_id, old)) {
+            if new != old && new != 0 && self.renumbered.insert((api_id, old)) {
                 let line = format!("{api_id}: deployment {old} is now {new}");
                 if self.arguments.json {
                     warn(&line);
@@ -154,9 +248,8 @@ fn restored_stage(api: &ExportedApi, stage: &str, note: Option<&String>) -> Rest
         note: deployment.note.clone(),
         document: deployment.document.to_string(),
     });
-    let exported = api.stages.iter().find(|other| other.name == stage);
-    let entries = exported.into_iter().flat_map(|exported| &exported.history);
-    let mut history: Vec<_> = entries
+    let mut history: Vec<_> = history_of(api, stage)
+        .iter()
         .map(|entry| StageChange {
             deployment: entry.deployment,
             author: entry.author.clone(),
@@ -167,10 +260,28 @@ fn restored_stage(api: &ExportedApi, stage: &str, note: Option<&String>) -> Rest
     if let Some((current, note)) = history.first_mut().zip(note) {
         current.note.clone_from(note);
     }
-    RestoredStage { deployments: deployments.collect(), history, is_first: is_first(api, stage) }
+    RestoredStage { deployments: deployments.collect(), history, is_first: None }
 }
 
-/// Whether the stage had its name before any file. `None` if the cluster had not recorded that.
-fn is_first(api: &ExportedApi, stage: &str) -> Option<bool> {
-    Some(api.precedence.as_ref()?.first_stages.iter().any(|name| name == stage))
+/// Whether the export has earlier deployments of a stage, and the existing stage has none of them.
+/// It may lack some after a complete restore, which leaves out unreadable and repeated ones.
+fn lacks_history(existing: &DeployedStage, api: &ExportedApi) -> bool {
+    let history = history_of(api, &existing.name);
+    let Some(current) = history.first() else { return false };
+    let earlier_times: Vec<_> = history
+        .iter()
+        .filter(|entry| entry.deployment != current.deployment)
+        .map(|entry| entry.at_ms.cast_signed())
+        .collect();
+    // The numbers of deployments can change in a restore, but their times do not.
+    let has_any = existing.history.iter().any(|change| earlier_times.contains(&change.at_ms));
+    !earlier_times.is_empty() && !has_any
+}
+
+/// Returns the exported history of a stage, which begins with the current deployment.
+fn history_of<'a>(api: &'a ExportedApi, stage: &str) -> &'a [ExportedAssignment] {
+    match api.stages.iter().find(|exported| exported.name == stage) {
+        Some(exported) => &exported.history,
+        None => &[],
+    }
 }

@@ -5,8 +5,13 @@
 //! raises that version when all nodes support a later one, unless a node *holds* it with
 //! `cluster.protocol_version_max`.
 
+use std::collections::BTreeSet;
+
+use posthorn_config::deployed::CatalogProblem;
 use posthorn_proto::v1::{NodeState, NodeStatus};
 use serde_json::{Value, json};
+
+use crate::cli::print::plain;
 
 /// For each protocol version from 1 on, the oldest release that can share a cluster at that
 /// version. Add a version only after its release, because the way back leads to an earlier one.
@@ -39,6 +44,7 @@ pub(super) fn json_of(nodes: &[NodeStatus]) -> Value {
         "oldest_release": way_back.release,
         "held_by_nodes": way_back.holding,
         "closes_when": way_back.release.map(|_| way_back.closes_when()),
+        "unfinished_restores": unfinished_restores(nodes),
     })
 }
 
@@ -59,7 +65,25 @@ pub(super) fn remarks(nodes: &[NodeStatus]) -> Vec<String> {
         let nodes = named(&way_back.overtaken);
         lines.push(format!("  {SETTING} is lower at {nodes}, but the version is never lowered"));
     }
+    if way_back.release.is_some() {
+        for stage in unfinished_restores(nodes) {
+            lines.push(format!(
+                "  first finish the restore of {}: 0.8.0 and earlier would serve an outdated \
+                 deployment there",
+                plain(&stage)
+            ));
+        }
+    }
     lines
+}
+
+/// Returns the stages that are being restored, each as `API/STAGE`.
+fn unfinished_restores(nodes: &[NodeStatus]) -> BTreeSet<String> {
+    let problems = nodes.iter().flat_map(|node| &node.deployment_problems);
+    problems
+        .filter(|problem| problem.text == CatalogProblem::RESTORING)
+        .map(|problem| format!("{}/{}", problem.api_id, problem.stage))
+        .collect()
 }
 
 impl WayBack {

@@ -225,3 +225,33 @@ fn a_past_that_does_not_fit_is_left_out() {
     let api = &deployments.apis[API];
     assert_eq!([api.stages["dev"].history.len(), api.stages["test"].history.len()], [1, 19]);
 }
+
+#[test]
+fn no_ordinary_deployment_changes_or_promotes_a_restoring_stage() {
+    let backup = edited(&[plain(0, 1, true), plain(0, 2, true), plain(0, 3, true)]);
+    let restore = restore_of(&backup.apis[API], &"dev".into());
+    let check = |deployments: &Deployments, source, stage: &str| {
+        let deploy = Deploy {
+            request: REPLAY_REQUEST,
+            source,
+            stages: [stage.into()].into(),
+            authorship: Authorship::default(),
+            quota: None,
+            is_restoring: false,
+        };
+        check_ordinary_deploy(&deployments.apis[API], &deploy)
+    };
+    let mut deployments = Deployments::default();
+    while deployments.stage(API, "dev").is_none_or(|stage| stage.current() != 2) {
+        perform(&mut deployments, &restore, 1);
+    }
+
+    let rejection = Err(DeployRejection::Restoring("dev".into()));
+    assert_eq!(check(&deployments, DocumentSource::Stored(1), "dev"), rejection);
+    assert_eq!(check(&deployments, DocumentSource::Stored(2), "prod"), rejection);
+    assert_eq!(check(&deployments, DocumentSource::New(document(3)), "dev"), rejection);
+    assert_eq!(check(&deployments, DocumentSource::New(document(3)), "prod"), Ok(()));
+
+    assert!(perform(&mut deployments, &restore, STEPS_MAX));
+    assert_eq!(check(&deployments, DocumentSource::Stored(2), "dev"), Ok(()));
+}
