@@ -65,8 +65,10 @@ async fn run(program: &Path, cluster: &Cluster, node: usize, words: &str) -> Com
     let mut command = Command::new(program);
     command.args(words.split(' ')).current_dir(cluster.folder()).env("POSTHORN_TOKEN", OPERATOR);
     command.arg("--api").arg(cluster.node(node).at("api").to_string());
-    let ended: CommandOutput =
-        within(words, command.kill_on_drop(true).output()).await.unwrap().into();
+    let ended: CommandOutput = within(words, command.kill_on_drop(true).output())
+        .await
+        .expect("the command starts")
+        .into();
     assert_eq!(ended.code, 0, "{words}: {ended:?}");
     ended
 }

@@ -23,7 +23,7 @@ const SHARED_MEMORY: &str = "/dev/shm";
 #[error("cannot read {}: {cause}", folder.display())]
 pub struct DiskExportError {
     pub folder: PathBuf,
-    pub cause: SalvageError,
+    pub cause: Box<SalvageError>,
 }
 
 /// Exports a stopped node's data directory, and writes nothing to it. The default for `generation`
@@ -52,11 +52,12 @@ pub fn read_data_dir(
         match read_folder(&folder_of(data_dir, generation), &temporary_parents) {
             Ok(export) if export.is_empty() || export.cluster_id() == new_cluster_id => (),
             Ok(export) => return Ok(Some(export)),
-            Err(DiskExportError { cause: SalvageError::NoCluster, .. }) => (),
-            Err(DiskExportError { cause: SalvageError::Running, .. })
-                if generation == new_generation => {}
-            // An earlier generation would be outdated, so it must not replace an unreadable one.
-            Err(error) => return Err(error),
+            Err(error) => match *error.cause {
+                SalvageError::NoCluster => (),
+                SalvageError::Running if generation == new_generation => (),
+                // An earlier generation is outdated, so it must not replace an unreadable one.
+                _ => return Err(error),
+            },
         }
     }
     Ok(None)
@@ -64,7 +65,7 @@ pub fn read_data_dir(
 
 /// Exports the folder of one generation.
 fn read_folder(folder: &Path, temporary_parents: &[PathBuf]) -> Result<Export, DiskExportError> {
-    let failed = |cause| DiskExportError { folder: folder.to_owned(), cause };
+    let failed = |cause| DiskExportError { folder: folder.to_owned(), cause: Box::new(cause) };
     let salvaged = salvage_folder(folder, temporary_parents).map_err(failed)?;
 
     // The file `owner` has the text `node 0 of cluster chat`. Only linked clusters have `cell`.
@@ -87,8 +88,10 @@ fn read_folder(folder: &Path, temporary_parents: &[PathBuf]) -> Result<Export, D
 
 /// Returns the generations that have a folder. Generation 0 always has one.
 fn generations_in(data_dir: &Path) -> Result<BTreeSet<u64>, DiskExportError> {
-    let failed =
-        |error: io::Error| DiskExportError { folder: data_dir.to_owned(), cause: error.into() };
+    let failed = |error: io::Error| DiskExportError {
+        folder: data_dir.to_owned(),
+        cause: Box::new(error.into()),
+    };
     let mut generations = BTreeSet::from([0]);
     for entry in fs::read_dir(data_dir).map_err(failed)? {
         generations.extend(generation_of(&entry.map_err(failed)?.path()));
