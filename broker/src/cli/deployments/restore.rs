@@ -21,8 +21,8 @@ use super::{fail, report, warn};
 use crate::cli::Exit;
 use crate::cli::print::{self, plural};
 
-/// Adds the bans and the stages of an export that the cluster lacks. Continues after one has failed,
-/// unless the cluster is unavailable or the outcome is unknown.
+/// Adds the bans and the stages of an export that the cluster lacks. Continues after one has
+/// failed, unless the cluster is unavailable or the outcome is unknown.
 pub(super) async fn restore(arguments: &RestoreArguments) -> Result<(), Exit> {
     let RestoreArguments { file, change, call } = arguments;
     // Read a file first, so that a mistake is reported without waiting for the cluster.

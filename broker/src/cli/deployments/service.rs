@@ -163,7 +163,7 @@ impl<'a> DeploymentClient<'a> {
         }
     }
 
-    /// Returns the cluster's `cell.id`. Returns `None` if it has none, or if the node does not tell.
+    /// Returns the cluster's `cell.id`. Returns `None` if it has none, or if that is unknown.
     pub async fn cell_id(&self) -> Option<u32> {
         let mut client = AdminServiceClient::new(self.access.channel.clone());
         let response = client.get_cluster(self.access.request(GetClusterRequest {}));

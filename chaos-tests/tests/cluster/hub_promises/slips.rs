@@ -9,6 +9,7 @@ use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hub_client::{HubClient, UNRELIABLE, connect_path};
 use posthorn_chaos::hub_key::HUB_KEY;
 use posthorn_chaos::server::{Reply, Server};
+use posthorn_chaos::within;
 use posthorn_proto::v1::{Failure, FailureReason, ListFailuresRequest};
 use serde_json::{Value, json};
 
@@ -210,6 +211,16 @@ async fn each_input_of_a_client_or_a_reply_is_used_rejected_or_warned_of() {
         let mut seen = world.send(*input).await;
         world.add_new_failures(&mut seen).await;
         let has = |texts: &[String], part: &str| texts.iter().any(|text| text.contains(part));
+        // The node lists a close only after the client has seen it. It must not count for the next
+        // case.
+        if matches!(input, LastFrame(_)) && seen.is_rejected {
+            within("the close is listed", async {
+                while !has(&seen.errors, "its hub does not allow") {
+                    world.add_new_failures(&mut seen).await;
+                }
+            })
+            .await;
+        }
         let fits = match expected {
             Used => !seen.is_rejected && seen.errors.is_empty() && seen.warnings.is_empty(),
             Warned(part) => {

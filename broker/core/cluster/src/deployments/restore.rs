@@ -21,6 +21,10 @@
 //! * Each step depends only on the stored state, so a later call continues an interrupted one.
 //! * A restore changes no stage that is served, and displaces no stored deployment for the sake of
 //!   an earlier one.
+//!
+//! Checked by `a_restored_api_equals_the_old_one_wherever_the_restore_is_interrupted`,
+//! `a_stage_that_someone_has_deployed_meanwhile_is_kept` and
+//! `a_past_that_does_not_fit_is_left_out`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

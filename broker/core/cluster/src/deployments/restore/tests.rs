@@ -1,3 +1,5 @@
+//! Restores random histories, also with interruptions, and compares the result with the original.
+
 use proptest::prelude::*;
 
 use super::*;
