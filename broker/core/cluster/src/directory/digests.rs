@@ -10,6 +10,9 @@
 //!   loaded from snapshots.
 //! * Nodes of different releases compare these digests, and stop if they differ. So neither the
 //!   hashed fields nor the hash may ever change.
+//!
+//! Checked by `a_replica_that_is_behind_or_began_with_a_snapshot_does_not_differ` and
+//! `all_releases_compute_the_same_digest`.
 
 use std::collections::VecDeque;
 
