@@ -9,12 +9,16 @@ import (
 	"github.com/gorilla/websocket"
 )
 
-const handshakesAtOnce = 16
+const (
+	handshakesAtOnce = 16
+	// The most messages that a job can have in flight to one client.
+	inFlightMax = 32
+)
 
 type client struct {
 	// Its connection ID, channel or subject.
 	name string
-	// The payload that is in flight to it, if any.
+	// The payloads that are in flight to it, in order.
 	expected chan []byte
 	arrived  chan struct{}
 
@@ -44,10 +48,10 @@ func (t target) dial(number int, path string, header http.Header) *client {
 	dialer := websocket.Dialer{TLSClientConfig: t.tls, WriteBufferSize: 40 << 10}
 	socket, _, err := dialer.Dial("wss://"+t.Edges[number%len(t.Edges)]+path, header)
 	check(err)
-	return &client{socket: socket, expected: make(chan []byte, 1), arrived: make(chan struct{}, 1)}
+	return &client{socket: socket, expected: make(chan []byte, inFlightMax), arrived: make(chan struct{}, inFlightMax)}
 }
 
-// verify ends the program if a message is changed, repeated, or meant for another client.
+// verify ends the program if a message is changed, repeated, out of order, or meant for another client.
 func (c *client) verify(server server) {
 	for {
 		message := server.receive(c)

@@ -47,6 +47,8 @@ type job struct {
 	// "unary", "jwt", "http", "stream" or "request".
 	Call  string
 	Bytes int
+	// The number of clients that get messages.
+	Clients int
 	// Each worker sends a burst of messages, and waits until all have arrived.
 	Workers, Burst int
 	Milliseconds   int
@@ -95,7 +97,7 @@ func main() {
 		check(err)
 		document := newDocument(job.Bytes)
 		backend.reply.Store(document)
-		check(output.Encode(job.run(server, clients, document)))
+		check(output.Encode(job.run(server, clients[:job.Clients], document)))
 	}
 }
 
@@ -110,7 +112,8 @@ func (t target) server(backend *backend) server {
 	}
 }
 
-// run gives each worker its own clients, so no client has two messages in flight.
+// run gives each worker its own clients. A client has several messages in flight only if a burst is
+// longer than its worker's list of clients.
 func (j job) run(server server, clients []*client, document *document) int64 {
 	duration := time.Duration(j.Milliseconds) * time.Millisecond
 	defer failAfter(duration+patience, "a response or a message did not arrive").Stop()

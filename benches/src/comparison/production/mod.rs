@@ -108,7 +108,12 @@ fn products(comparison: &Comparison) -> Vec<(String, Product)> {
 }
 
 fn offers(product: &Product, load: &Load) -> bool {
-    load.call == Call::Stream || !matches!(product, Product::Nats)
+    match product {
+        Product::Posthorn { .. } => true,
+        // Its parallel batches do not keep the order of one client's messages.
+        Product::Centrifugo => load.depth == 1,
+        Product::Nats => load.call == Call::Stream,
+    }
 }
 
 /// Measures all subjects during the same time, after a pause in which they finish earlier work.
