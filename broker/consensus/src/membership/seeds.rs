@@ -27,7 +27,8 @@ use crate::raft::types::{ClusterId, Raft, RaftId};
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the leader calls an absent initial voter.
 const CALL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same for one at a loopback address, which forms a new cluster much sooner.
+/// How often the leader calls an absent initial voter at a loopback address. Such a voter waits
+/// only briefly before it forms a new cluster.
 const LOOPBACK_CALL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A cheap handle for asking the seed nodes.

@@ -181,7 +181,8 @@ impl LogGuard {
             last_index: stored.last.map(|last| last.index).max(applied_index),
         };
 
-        let difference = self.replica.read_history(|own| own.first_difference(&evidence.history));
+        let difference =
+            self.replica.read_history(|history| history.first_difference(&evidence.history));
         let outcome = match difference {
             Some(index) => Err(Disagreement::Contradicted { index }),
             None => local.check(sender),

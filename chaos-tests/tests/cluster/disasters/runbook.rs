@@ -27,7 +27,7 @@ pub struct Disaster {
     is_repeated: bool,
 }
 
-/// What the operator restores.
+/// The kind of backup that the operator restores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Backup {
     /// An export from before the loss of all disks.

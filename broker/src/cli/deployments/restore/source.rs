@@ -46,7 +46,8 @@ pub(super) async fn read_latest_generation(
         return Err(fail(Exit::Usage, &message, Some(advice)));
     };
 
-    let (folder, id) = (data_dir.to_owned(), cluster_id(cluster).to_owned());
+    let folder = data_dir.to_owned();
+    let id = cluster_id(cluster).to_owned();
     let read = tokio::task::spawn_blocking(move || read_data_dir(&folder, &id, generation.into()));
     let export = read.await.map_err(|error| fail(Exit::Failed, &error.to_string(), None))?;
     let export =

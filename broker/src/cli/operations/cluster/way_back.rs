@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use crate::cli::print::plain;
 
-/// For each protocol version from 1 on, the oldest release that can share a cluster at that
-/// version. Add a version only after its release, because the way back leads to an earlier one.
+/// The oldest release that can share a cluster at each protocol version, beginning with version 1.
+/// Add a version only after its release, because the way back leads to an earlier one.
 const OLDEST_RELEASES: [&str; 7] = ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"];
 
 const SETTING: &str = "`cluster.protocol_version_max`";
