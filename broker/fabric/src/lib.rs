@@ -412,8 +412,8 @@ impl Fabric {
         }
     }
 
-    /// Gives up the run `incarnation` of a node: the pending posts to that run fail at once. Later
-    /// posts are sent as usual.
+    /// Gives up the run `incarnation` of a node. The queued posts to that run fail at once. Those
+    /// that were sent fail unless the node still responds. Later posts are sent as usual.
     pub fn give_up(&self, node: NodeId, disk: DiskId, incarnation: u32) {
         if let Some(tasks) = self.peers.read().get(&(node, disk)) {
             tasks.lanes.give_up(incarnation);

@@ -274,6 +274,16 @@ impl TestHost {
     /// Responds to the oldest request of a kind.
     pub(super) fn reply(&self, kind: &str, reply: Result<PeerResponse, PostError>) {
         let index = self.sent().iter().position(|sent| *sent == kind).expect("no such request");
+        self.reply_at(index, reply);
+    }
+
+    /// Responds to the latest request of this kind, ahead of the earlier ones.
+    pub(super) fn reply_to_latest(&self, kind: &str, reply: Result<PeerResponse, PostError>) {
+        let index = self.sent().iter().rposition(|sent| *sent == kind).expect("no such request");
+        self.reply_at(index, reply);
+    }
+
+    fn reply_at(&self, index: usize, reply: Result<PeerResponse, PostError>) {
         let (_, then) = self.state.lock().sent.remove(index);
         then(reply);
         self.pass_ms(0);

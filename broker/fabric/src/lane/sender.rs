@@ -221,12 +221,9 @@ impl<T> SenderLane<T> {
         {
             self.outcomes.push_back((responder, Err(PostError::Unknown)));
         }
-        for QueuedFrame { responder, frame: _, deadline: _ } in std::mem::take(&mut self.queue) {
-            self.outcomes.push_back((responder, Err(PostError::NotSent)));
-        }
+        self.fail_queued();
 
         self.unreceived = VecDeque::new();
-        self.queue_bytes = 0;
         self.unreceived_bytes = 0;
         self.sent = 0;
         self.written = 0;
@@ -236,6 +233,14 @@ impl<T> SenderLane<T> {
         self.earliest_deadline = None;
         self.session = None;
         self.is_attached = false;
+    }
+
+    /// Fails the frames that were never written to a stream, with `NotSent`.
+    pub(crate) fn fail_queued(&mut self) {
+        for QueuedFrame { responder, frame: _, deadline: _ } in std::mem::take(&mut self.queue) {
+            self.outcomes.push_back((responder, Err(PostError::NotSent)));
+        }
+        self.queue_bytes = 0;
     }
 
     /// Fails the posts whose deadlines have passed: with `Unknown` if the frame was sent, and

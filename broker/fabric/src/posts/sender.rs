@@ -7,7 +7,9 @@
 //! another connection.
 //!
 //! Each frame is for one *incarnation* of the peer: one lifetime in the cluster, from its join
-//! until it leaves or is evicted. Once this node *gives up* an incarnation, the frames for it fail.
+//! until it leaves or is evicted. Once this node *gives up* an incarnation, the queued frames for
+//! it fail. Frames that were sent fail only if the peer does not respond, because a peer that
+//! leaves after a drain still answers them.
 //!
 //! ```text
 //!   Detached --something to send--> Attaching --attached--> Attached
@@ -51,6 +53,10 @@ const ATTACH_PAUSE: Duration = Duration::from_millis(50);
 /// through. QUIC's own probe does not help here, because each frame postpones it.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How long a peer that was given up may be silent before the frames that were sent to it fail.
+/// Earlier silence counts too, so the frames for a crashed peer usually fail at once.
+const LAST_ANSWERS_SILENCE_MAX: Duration = Duration::from_secs(1);
+
 /// A posted frame on its way to the lane.
 pub(super) struct PostedFrame {
     /// The peer's address, as the caller knows it.
@@ -92,8 +98,13 @@ pub(super) struct LaneTask {
     address: Arc<str>,
     /// The posts that were taken from the queue, but not yet passed to `lane`.
     post_batch: Vec<PostedFrame>,
-    /// The peer's latest known incarnation.
+    /// The incarnation of the peer that the frames in `lane` are for.
     incarnation: u32,
+    /// The first incarnation that was not given up. It is above `incarnation` while the lane waits
+    /// for its last answers.
+    first_live_incarnation: u32,
+    /// When the peer was last heard, or the lane was last idle.
+    silent_since: Instant,
     lane: SenderLane<PostResponder>,
     /// Frames and bytes charged to the budget and not returned yet.
     charged: LaneUsage,
@@ -183,6 +194,8 @@ impl LaneTask {
             address,
             post_batch: Vec::new(),
             incarnation: 0,
+            first_live_incarnation: 0,
+            silent_since: now,
             lane: SenderLane::new(common.settings.in_flight_limits()),
             charged: LaneUsage::default(),
             attempt: 0,
@@ -202,6 +215,9 @@ impl LaneTask {
                 break;
             }
             self.apply(event);
+            if self.is_given_up() && !self.expects_last_answers() {
+                self.begin_incarnation(self.first_live_incarnation);
+            }
             self.settle();
         }
 
@@ -242,6 +258,7 @@ impl LaneTask {
             }
             SenderEvent::Stream(StreamEvent::Read) => {
                 self.probe_at = None;
+                self.silent_since = Instant::now();
                 if let Err(broken) = self.on_read() {
                     self.on_lost(&StreamLost::Broken(broken));
                 }
@@ -309,6 +326,9 @@ impl LaneTask {
         let mut batch = std::mem::take(&mut self.post_batch);
         for PostedFrame { address, frame, deadline, incarnation, reply } in batch.drain(..) {
             self.begin_incarnation(incarnation);
+            if self.lane.is_idle() {
+                self.silent_since = Instant::now();
+            }
             self.charged.frames += 1;
             self.charged.bytes += frame.len();
             self.address = address;
@@ -416,15 +436,28 @@ impl LaneTask {
         }
     }
 
-    /// Fails all frames for the incarnations that were given up, including those still in the
-    /// queue.
+    /// Fails the frames for the incarnations that were given up, unless they were already sent.
     fn on_incarnation_given_up(&mut self) {
-        let first_live = *self.inputs.first_live_incarnation.borrow_and_update();
+        self.first_live_incarnation = *self.inputs.first_live_incarnation.borrow_and_update();
         while let Ok(posted) = self.inputs.posted.try_recv() {
             self.post_batch.push(posted);
         }
         self.on_posted();
-        self.begin_incarnation(first_live);
+        if self.is_given_up() {
+            self.lane.fail_queued();
+        }
+    }
+
+    /// Whether the frames in the lane are for an incarnation that was given up.
+    fn is_given_up(&self) -> bool {
+        self.incarnation < self.first_live_incarnation
+    }
+
+    /// Whether frames lack an answer, and the peer still responds on the lane's stream.
+    fn expects_last_answers(&self) -> bool {
+        matches!(self.attachment, Attachment::Attached { .. })
+            && !self.lane.is_idle()
+            && self.silent_since.elapsed() < LAST_ANSWERS_SILENCE_MAX
     }
 
     /// Moves on to a later incarnation of the peer, and fails all frames for earlier ones. This
@@ -449,7 +482,10 @@ impl LaneTask {
             Attachment::Detached { .. } | Attachment::Attaching { .. } => None,
             Attachment::Attached { .. } => None,
         };
-        [deadline, attach_at, self.forget_at(), self.probe_at].into_iter().flatten().min()
+        let last_answers_until =
+            self.is_given_up().then(|| self.silent_since + LAST_ANSWERS_SILENCE_MAX);
+        let times = [deadline, attach_at, self.forget_at(), self.probe_at, last_answers_until];
+        times.into_iter().flatten().min()
     }
 
     /// Returns when the session is forgotten, if there is one and it has no stream.

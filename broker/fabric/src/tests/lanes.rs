@@ -58,7 +58,26 @@ async fn answers_may_come_late_and_in_any_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn giving_up_a_node_ends_its_unanswered_posts() {
+async fn a_node_that_was_given_up_can_still_answer_the_posts_that_it_has() {
+    let town = TestCluster::new();
+    let (one, leaving) = (town.start(1), town.start(2));
+    let to = leaving.peer();
+    *leaving.service.post_handling.lock() = PostHandling::Hold;
+    let outcome = one.post_frame(&to, (1, 1), Bytes::from_static(b"frame"), TIMEOUT);
+    until("the post has arrived", || leaving.service.held.lock().len() == 1).await;
+
+    one.fabric.give_up(to.node, to.disk, 1);
+    let given_up = timeout(Duration::from_millis(20), leaving.fabric.given_up()).await;
+    assert!(given_up.is_err(), "the lane was closed before its last answer");
+
+    let (reply, _) = leaving.service.take_held().remove(0);
+    reply.send(Bytes::from_static(b"ok"));
+    assert_eq!(within(outcome).await.unwrap(), Ok("ok".into()));
+    within(leaving.fabric.given_up()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn giving_up_a_silent_node_ends_its_unanswered_posts() {
     let town = TestCluster::new();
     let (one, two) = (town.start(1), town.start(2));
     *two.service.post_handling.lock() = PostHandling::Hold;

@@ -30,7 +30,8 @@
 //! * A request that still waits for synchronization at its deadline is never sent, and is reported
 //!   as not delivered.
 //! * When the owner is evicted, requests that were not sent yet are reported as gone, unless a
-//!   standby continues the connection. Requests that were sent have an unknown outcome.
+//!   standby continues the connection. Requests that were sent have an unknown outcome, unless the
+//!   owner still responds, as it does after a drain.
 //! * A request is sent again only if it was rejected because its connection moves.
 //! * Only the node that the backend has called routes a request. Another node applies it, or
 //!   responds that the connection has moved.
@@ -448,12 +449,15 @@ impl<H: Host> Posts<H> {
         // Whether to stop waiting for a run's responses to earlier requests. Asking also starts a
         // check of whether the run is still alive.
         let is_lost = |run: NodeRun| {
-            if run.node != self.peers.node() {
+            let is_unresponsive = if run.node == self.peers.node() {
+                !self.peers.is_current(run)
+            } else {
+                // The end of a peer's run is no reason to stop waiting: the peer still responds
+                // after a drain, and otherwise the requests to it fail by themselves.
                 self.peers.monitor.suspect(run);
-            }
-            now >= held_since + RESPONSE_WAIT_MAX
-                || self.peers.is_silent(run)
-                || !self.peers.is_current(run)
+                self.peers.is_silent(run)
+            };
+            is_unresponsive || now >= held_since + RESPONSE_WAIT_MAX
         };
         // Whether to stop holding a request.
         let must_give_up = |pending: &PendingRequest| {

@@ -2,7 +2,9 @@
 
 use posthorn_cluster::directory;
 use posthorn_cluster::directory::update_batcher::DirectoryChange;
-use posthorn_types::message::outcome::CommandOutcome;
+use posthorn_types::message::outcome::{CommandOutcome, CommandResult};
+use posthorn_types::message::post::Post;
+use posthorn_types::message::websocket::Message;
 
 use super::*;
 use crate::tests::*;
@@ -91,6 +93,26 @@ fn a_former_owner_that_never_answers_does_not_fail_later_requests() {
     let sent = node.host.sent();
     assert_eq!(sent.iter().filter(|kind| **kind == "connection").count(), 2, "{sent:?}");
     assert_eq!(first.take(), []);
+}
+
+#[test]
+fn a_former_owner_that_has_left_the_cluster_can_still_accept_a_post() {
+    let node = node(&[HERE, OTHER]);
+    node.host.commit_other(DirectoryChange::Opened(info(1).connection, info(1).encode().into()));
+    let [first, _] = [(); 2].map(|()| {
+        let command = Command::Post(Post::new(Message::text("hello")).into());
+        let request = ConnectionRequest { connection: info(1).connection, command };
+        let results = Results::new();
+        let deadline = node.host.deadline();
+        node.posts.send(request, Scope::everyone(), deadline, results.map(CommandOutcome::err));
+        results
+    });
+    // The second post is rejected, while the response to the first is still on its way.
+    node.host.reply_to_latest("connection", Ok(PeerResponse::Connection(Err(DeliverError::MOVED))));
+    node.host.commit(&directory::DirectoryCommand::Evict { run: OTHER });
+    node.host.pass_ms(100);
+    node.host.reply("connection", Ok(PeerResponse::Connection(Ok(CommandResult::Done))));
+    assert_eq!(first.take(), [None]);
 }
 
 /// Sends a `Get` command for connection 1. The result is its error, if it has one.

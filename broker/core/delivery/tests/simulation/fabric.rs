@@ -96,6 +96,7 @@ impl World {
         let mut records_left = self.records_per_step(index);
         // This stays false once a request is held up, because that delays those behind it.
         let mut arrives = is_linked_there && !is_slow && !self.is_stalled(index);
+        let is_responsive = arrives && is_linked_back && receiver.is_some();
 
         for frame in frames.iter_mut() {
             frame.is_sent |= is_linked_there && receiver.is_some() && is_given_up == Some(false);
@@ -121,9 +122,18 @@ impl World {
             }
             let response =
                 frame.response.lock().take_if(|_| is_linked_back && !self.chance.one_in(4));
+            let keeps_waiting = match is_given_up {
+                Some(false) => true,
+                // A run that is over may still respond to the requests that were sent to it.
+                Some(true) => {
+                    let is_in_transit = frame.body.is_some() || frame.response.lock().is_some();
+                    frame.is_sent && is_responsive && is_in_transit
+                }
+                None => false,
+            };
             let result = match response {
                 Some(response) => Ok(response),
-                None if now < frame.deadline && is_given_up == Some(false) => continue,
+                None if now < frame.deadline && keeps_waiting => continue,
                 None => Err(if frame.is_sent { PostError::Unknown } else { PostError::NotSent }),
             };
             if let Some(then) = frame.then.take() {
