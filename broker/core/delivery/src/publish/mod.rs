@@ -667,7 +667,7 @@ impl<H: Host> Publisher<H> {
                 Ok(Err(DeliverError::FENCED)) if is_publish => tally.finish(),
                 // The run has ended, and so have its connections there. Those with a standby get a
                 // publish at the standby. Any other request must be repeated.
-                Err(_) if !this.peers.is_current(run) => {
+                Ok(Err(DeliverError::FENCED)) | Err(_) if !this.peers.is_current(run) => {
                     add_reached(
                         tally,
                         Reached { is_incomplete: !is_publish, ..Reached::default() },

@@ -177,3 +177,20 @@ fn a_busy_topic_sends_nothing_to_a_run_that_has_just_been_evicted() {
     node.publisher.broadcast(publish("room", "late"), node.host.deadline(), None, drop);
     assert_eq!(node.host.sent(), [""; 0]);
 }
+
+#[test]
+fn a_count_is_complete_although_a_run_that_has_left_rejects_it() {
+    let node = node(&[HERE, OTHER]);
+    let added = TopicChange { topic: group("room").id(), is_added: true };
+    node.host.commit_other(update_batcher::DirectoryChange::Topic(added));
+    let results = Results::new();
+    let then = results.map(|total: BroadcastOutcome| total.map(|sum| sum.nodes_unknown));
+    let count = AudienceRequest::new(group("room"), Command::Get);
+    node.publisher.send(count, node.host.deadline(), None, then);
+    assert_eq!(node.host.sent(), ["broadcast"]);
+
+    node.host.commit(&posthorn_cluster::directory::DirectoryCommand::Evict { run: OTHER });
+    node.host.reply("broadcast", Ok(PeerResponse::Broadcast(Err(DeliverError::FENCED))));
+    node.host.pass_ms(100);
+    assert_eq!(results.take(), [Ok(0)]);
+}
