@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use posthorn_cluster::paths::Paths;
+use posthorn_delivery::REVIEW_INTERVAL;
+use posthorn_types::ids::NodeId;
 
 use crate::coverage::Happened;
 use crate::world::World;
@@ -83,29 +85,39 @@ impl World {
 
     /// Checks that a broken link costs neither a post nor a second copy. Call this once all other
     /// faults are over.
-    pub(crate) fn assert_linked(&self) {
+    pub(crate) fn assert_linked(&mut self) {
         assert_eq!(self.fabric.links.down, BTreeSet::new(), "no way around a broken link");
         if !self.is_gentle {
             return;
         }
 
+        // Another node may have gained its capacity after the last review, so wait for the next.
+        let deadline = self.now + 2 * REVIEW_INTERVAL;
+        while let Some(node) = self.node_that_should_find_standbys() {
+            assert!(self.now < deadline, "connections of node {node} have no standby");
+            self.trace(format_args!("waiting for node {node} to find standbys"));
+            self.step();
+        }
+    }
+
+    /// Returns a node whose connections lack a standby, although another node has capacity.
+    fn node_that_should_find_standbys(&self) -> Option<NodeId> {
         for process in self.processes() {
             let node = process.node;
             let unprotected = process.state.lock().unprotected;
             let mut others = self.processes().filter(|other| other.node != node);
             let has_capacity = others.any(|other| !other.delivery.budget.is_full());
-            // The gauge is as old as the last review, and the others may have had no capacity then.
+            // The gauge is as old as the last review, so also look at the connections.
             let lacks_standby = process
                 .delivery
                 .registry
                 .iter()
                 .any(|handle| handle.read(|session| session.lacks_standby()));
-            let counters = process.delivery.counters();
-            assert!(
-                unprotected == 0 || !lacks_standby || !has_capacity,
-                "{unprotected} of {node} have no standby: {counters:?}"
-            );
+            if unprotected > 0 && lacks_standby && has_capacity {
+                return Some(node);
+            }
         }
+        None
     }
 }
 
