@@ -6,13 +6,14 @@
 //! copy has the message, and a takeover would deliver it out of order, after later ones.
 //!
 //! So before the publish succeeds, the publisher notifies the owner, and the member *passes over*
-//! the message: it records that it must never get it. If the owner is silent, the publish is
-//! [stranded](crate::standby::stranded).
+//! the message: it records that it must never get it. If the owner does not respond before the
+//! deadline, the publish is [stranded](crate::standby::stranded), and counts the owner as unknown.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use posthorn_cluster::directory::VERSION_6;
+use posthorn_types::message::outcome::PostError;
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::Topic;
 
@@ -26,9 +27,12 @@ use crate::standby::gate::PublishGate;
 use crate::tally::Tally;
 
 /// Notifies the owners that a publish has missed, and continues with the total once they have
-/// responded or are silent. An owner that is too slow for the deadline counts as unknown.
+/// responded or ended. An owner that is too slow for the deadline counts as unknown.
+///
+/// This does not wait for a silent owner whose members have got the publish by a
+/// [failover](crate::standby::fail_over).
 pub(super) fn notify_owners<H: Host>(
-    Publisher { host, peers, .. }: &Publisher<H>,
+    Publisher { host, peers, fail_over, .. }: &Publisher<H>,
     deadline: Instant,
     topic: &Topic,
     id: PublicationId,
@@ -65,15 +69,21 @@ pub(super) fn notify_owners<H: Host>(
         let rpc = Rpc::Missed(publish.clone());
         let peers_later = peers.clone();
         let lane = id.topic.0;
-        peers.call_unless_silent(owner, lane, rpc, timeout, move |reply| {
-            let is_late =
-                reply.is_err() && peers_later.is_current(owner) && !peers_later.is_silent(owner);
+        let has_failed_over = fail_over.has_skipped(owner, id.number);
+        let on_reply = move |reply: Result<Reply, PostError>| {
+            let is_replaced = has_failed_over && peers_later.is_silent(owner);
+            let is_late = reply.is_err() && peers_later.is_current(owner) && !is_replaced;
             tally.add(|total| {
                 if is_late && let Ok(reached) = total {
                     reached.nodes_unknown += 1;
                 }
             });
-        });
+        };
+        if has_failed_over {
+            peers.call_unless_silent(owner, lane, rpc, timeout, on_reply);
+        } else {
+            peers.call(owner, lane, rpc, timeout, on_reply);
+        }
     }
     tally.finish();
 }
@@ -108,7 +118,7 @@ pub(crate) fn on_notified<H: Host>(
 #[cfg(test)]
 mod tests {
     use posthorn_cluster::directory::DirectoryCommand;
-    use posthorn_types::message::outcome::{PostError, Reached};
+    use posthorn_types::message::outcome::Reached;
 
     use super::*;
     use crate::tests::*;
@@ -127,5 +137,28 @@ mod tests {
             node.host.reply("rpc", reply);
             assert_eq!(results.take(), [unknown]);
         }
+    }
+
+    #[test]
+    fn without_a_failover_a_publish_waits_for_a_silent_owner_until_its_eviction() {
+        let node = node(&[HERE, OTHER]);
+        node.host.commit(&DirectoryCommand::Raise { version: VERSION_6 });
+        node.publisher.peers.monitor.suspect(OTHER);
+        node.host.pass_ms(500);
+        node.host.reply("probe", Err(PostError::Unknown));
+        assert!(node.publisher.peers.is_silent(OTHER));
+
+        let topic = group("room");
+        let id = PublicationId { publisher: HERE, topic: topic.id(), number: 1, key: None };
+        let total = Ok(Reached { copies: vec![(OTHER, 1)], ..Reached::default() });
+        let results = Results::new();
+        let then = results.map(|total: BroadcastOutcome| total.unwrap().nodes_unknown);
+        notify_owners(&node.publisher, node.host.deadline(), &topic, id, total, then);
+        node.host.pass_ms(1000);
+        assert_eq!(results.take(), [0; 0]);
+
+        node.host.commit(&DirectoryCommand::Evict { run: OTHER });
+        node.host.reply("rpc", Err(PostError::Unknown));
+        assert_eq!(results.take(), [0]);
     }
 }

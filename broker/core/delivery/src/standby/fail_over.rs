@@ -172,6 +172,11 @@ impl<H: Host> FailOver<H> {
         }
     }
 
+    /// Whether the publish with this number has skipped `run`, which has not confirmed that yet.
+    pub(crate) fn has_skipped(&self, run: NodeRun, publish: u64) -> bool {
+        self.skips.lock().contains(run, publish)
+    }
+
     /// Promises the run `to` that no publish of this node skips it for a while.
     pub(crate) fn promise(&self, to: NodeRun, request: PromiseRequest) -> Reply {
         let now = self.host.boot_time();

@@ -68,6 +68,13 @@ impl Skips {
         true
     }
 
+    /// Whether `run` has an unconfirmed skip by the publish with this number.
+    pub(super) fn contains(&self, run: NodeRun, publish: u64) -> bool {
+        let Some(state) = self.runs.get(&run) else { return false };
+        // The skip in question is usually among the latest.
+        state.skips.iter().rev().any(|skip| skip.publish == publish)
+    }
+
     /// Gives `run` a promise, and returns the response with the skips that it has not confirmed.
     pub(super) fn promise(
         &mut self,
