@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use posthorn_chaos::chance::SeededRandom;
 
-use self::observation::observe;
+use self::observation::{await_problems, observe};
 use self::runbook::{Backup, Disaster};
 use self::site::Site;
 use self::steps::{Step, StepGenerator};
@@ -166,6 +166,7 @@ impl Drill {
         let renumbered_api = self.generator.overflowed_api;
         let expected = observe(&self.control, 0, renumbered_api).await;
         for &node in nodes {
+            await_problems(&self.victim, node, &expected).await;
             let actual = observe(&self.victim, node, renumbered_api).await;
             let mut differences = String::new();
             for key in expected.keys().chain(actual.keys()).collect::<BTreeSet<_>>() {

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use futures_util::future::join_all;
 use posthorn_chaos::client::Client;
+use posthorn_chaos::eventually;
 use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::management::ManagementClient;
 use serde_json::{Value, json};
@@ -50,6 +51,18 @@ pub async fn observe(site: &Site, node: usize, renumbered_api: Option<&str>) -> 
         observe_status(site, node),
     );
     [clients, bans, stages, status].into_iter().flatten().collect()
+}
+
+/// Waits until a node's status lists the expected problems of deployments. A node reports them
+/// only at its first periodic check after it has joined.
+pub async fn await_problems(site: &Site, node: usize, expected: &Observation) {
+    let key = "status: deployment_problems";
+    let what = format!("node {node} to list the problems {}", expected[key]);
+    eventually(&what, || async {
+        let status = observe_status(site, node).await;
+        (status[key] == expected[key]).then_some(())
+    })
+    .await;
 }
 
 /// Connects to the full and the short path of each stage, and publishes to the short paths. Each
