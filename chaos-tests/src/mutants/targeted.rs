@@ -104,8 +104,8 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "retry-after-timeout",
         file: "broker/fabric/src/lane/sender.rs",
-        old: "{\n            self.outcomes.push_back((responder, Err(PostError::Unknown)));\n        }\n        for QueuedFrame",
-        new: "{\n            self.outcomes.push_back((responder, Err(PostError::NotSent)));\n        }\n        for QueuedFrame",
+        old: "{\n            self.outcomes.push_back((responder, Err(PostError::Unknown)));\n        }\n        self.fail_queued()",
+        new: "{\n            self.outcomes.push_back((responder, Err(PostError::NotSent)));\n        }\n        self.fail_queued()",
         caught_by: Test::Unit("lane::"),
     },
     Mutant {
