@@ -60,7 +60,8 @@ async fn answers_may_come_late_and_in_any_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_given_up_can_still_answer_the_posts_that_it_has() {
     let town = TestCluster::new();
-    let (one, leaving) = (town.start(1), town.start(2));
+    let one = town.start(1);
+    let leaving = town.start(2);
     let to = leaving.peer();
     *leaving.service.post_handling.lock() = PostHandling::Hold;
     let outcome = one.post_frame(&to, (1, 1), Bytes::from_static(b"frame"), TIMEOUT);

@@ -121,19 +121,27 @@ mod tests {
     use posthorn_types::message::outcome::Reached;
 
     use super::*;
+    use crate::Delivery;
     use crate::tests::*;
+
+    /// Ends a publish that has reached only a copy of a connection of [`OTHER`]. The result is the
+    /// number of nodes whose outcome is unknown.
+    fn notify_missed_owner(node: &Delivery<TestHost>) -> Results<u32> {
+        let topic = group("room");
+        let id = PublicationId { publisher: HERE, topic: topic.id(), number: 1, key: None };
+        let total = Ok(Reached { copies: vec![(OTHER, 1)], ..Reached::default() });
+        let results = Results::new();
+        let then = results.map(|total: BroadcastOutcome| total.unwrap().nodes_unknown);
+        notify_owners(&node.publisher, node.host.deadline(), &topic, id, total, then);
+        results
+    }
 
     #[test]
     fn an_owner_that_is_slow_but_not_silent_counts_as_unknown() {
         for (reply, unknown) in [(rpc_reply(Verdict::Done), 0), (Err(PostError::Unknown), 1)] {
             let node = node(&[HERE, OTHER]);
             node.host.commit(&DirectoryCommand::Raise { version: VERSION_6 });
-            let topic = group("room");
-            let id = PublicationId { publisher: HERE, topic: topic.id(), number: 1, key: None };
-            let total = Ok(Reached { copies: vec![(OTHER, 1)], ..Reached::default() });
-            let results = Results::new();
-            let then = results.map(|total: BroadcastOutcome| total.unwrap().nodes_unknown);
-            notify_owners(&node.publisher, node.host.deadline(), &topic, id, total, then);
+            let results = notify_missed_owner(&node);
             node.host.reply("rpc", reply);
             assert_eq!(results.take(), [unknown]);
         }
@@ -148,12 +156,7 @@ mod tests {
         node.host.reply("probe", Err(PostError::Unknown));
         assert!(node.publisher.peers.is_silent(OTHER));
 
-        let topic = group("room");
-        let id = PublicationId { publisher: HERE, topic: topic.id(), number: 1, key: None };
-        let total = Ok(Reached { copies: vec![(OTHER, 1)], ..Reached::default() });
-        let results = Results::new();
-        let then = results.map(|total: BroadcastOutcome| total.unwrap().nodes_unknown);
-        notify_owners(&node.publisher, node.host.deadline(), &topic, id, total, then);
+        let results = notify_missed_owner(&node);
         node.host.pass_ms(1000);
         assert_eq!(results.take(), [0; 0]);
 
