@@ -17,7 +17,7 @@ pub fn ceiling(operation: Operation, metric: Metric) -> Option<u32> {
         Operation::HttpPost32k => (105, 415_000),
         Operation::Sigv4Post => (116, 29_000),
         Operation::HttpRequest => (71, 41_000),
-        Operation::HttpRequest32k => (86, 325_000),
+        Operation::HttpRequest32k => (86, 290_000),
         Operation::LambdaRequest8k => (102, 120_000),
         _ => return None,
     };

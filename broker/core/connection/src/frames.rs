@@ -325,6 +325,9 @@ impl PartialInput {
         let FrameInProgress { mut mask, remaining_bytes: left, .. } = frame;
         match &mut self.message {
             Some(message) if !frame.is_control() => {
+                if frame.is_final {
+                    message.reserve_rest(part.len(), left);
+                }
                 unmask(&mut message.payload, part, mask);
                 message.check_text()?;
             }
@@ -381,6 +384,20 @@ impl Fragments {
         let kind = frame.kind().unwrap_or(MessageKind::Binary);
         let is_compressed = frame.is_compressed;
         Fragments { kind, is_compressed, payload: Vec::new(), valid_utf8_bytes: 0, count: 0 }
+    }
+
+    /// Gives the payload its final capacity once half of it has arrived. Doubling the capacity
+    /// would exceed that, and shrinking it afterwards would copy the message again. Reserving
+    /// earlier would let a header alone take memory.
+    ///
+    /// `rest_bytes` are missing from the payload, and `arriving_bytes` of them are about to be
+    /// appended.
+    fn reserve_rest(&mut self, arriving_bytes: usize, rest_bytes: u64) {
+        let Ok(rest_bytes) = usize::try_from(rest_bytes) else { return };
+        let arrived_bytes = self.payload.len() + arriving_bytes;
+        if rest_bytes - arriving_bytes <= arrived_bytes {
+            self.payload.reserve_exact(rest_bytes);
+        }
     }
 
     /// Whether the payload is uncompressed text, which can be validated while it arrives.

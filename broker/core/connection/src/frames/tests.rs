@@ -64,6 +64,20 @@ fn incomplete_frames_and_messages_are_unfinished() {
 }
 
 #[test]
+fn a_message_that_arrives_in_pieces_never_takes_more_than_its_size() {
+    const PAYLOAD_BYTES: usize = 400;
+    let bytes = frame(0x82, &[255; PAYLOAD_BYTES]);
+    for together in [1, 7, 130, 195, 300] {
+        let mut reader = FrameReader::default();
+        for part in bytes[..bytes.len() - 1].chunks(together) {
+            assert_eq!(read_all(&mut reader, part), (Vec::new(), Ok(0)));
+        }
+        let message = reader.unfinished.unwrap().message.unwrap();
+        assert_eq!(message.payload.capacity(), PAYLOAD_BYTES, "{together} bytes at a time");
+    }
+}
+
+#[test]
 fn a_fault_is_detected_at_the_first_byte_that_shows_it() {
     let long = |length: u64| [vec![0x82, 0xff], length.to_be_bytes().to_vec()].concat();
     let part = frame(0x01, b"");
