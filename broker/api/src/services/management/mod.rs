@@ -191,7 +191,8 @@ impl ManagementApi {
             Box::pin(self.confirm_rejection(&address, &target, &caller)).await?;
             return Err(self.reject_address(&address, &head, &target, &caller));
         };
-        self.act_on_topic(target, stage, &caller, request).await
+        // Boxed, because this future is almost twice as large as that of a post.
+        Box::pin(self.act_on_topic(target, stage, &caller, request)).await
     }
 
     /// Begins the record of a post. `stage` is the one that its address selects.

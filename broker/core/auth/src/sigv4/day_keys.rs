@@ -3,6 +3,7 @@
 //! A *day key* signs all requests that have the same secret, day, region and service.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use aws_lc_rs::hmac;
 use posthorn_types::sync::RwLock;
@@ -25,12 +26,13 @@ struct DayKey {
     day: u64,
     /// The secret, the region and the service.
     inputs: [String; 3],
-    key: hmac::Key,
+    /// Shared with callers, because a key has more than a kilobyte.
+    key: Arc<hmac::Key>,
 }
 
 impl DayKeys {
     /// Returns the signing key for the day of `time`. Derives and caches it if necessary.
-    pub(super) fn get(&self, secret: &str, scope: &Scope<'_>, time: BasicTime) -> hmac::Key {
+    pub(super) fn get(&self, secret: &str, scope: &Scope<'_>, time: BasicTime) -> Arc<hmac::Key> {
         let day = time.0 / DAY_MS;
         let inputs = [secret, scope.region, scope.service];
         if let Some(cached) =
@@ -44,6 +46,7 @@ impl DayKeys {
             key = hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&key, part.as_bytes()).as_ref());
         }
 
+        let key = Arc::new(key);
         let mut keys = self.0.write();
         keys.truncate(KEYS_MAX - 1);
         keys.push_front(DayKey { day, inputs: inputs.map(str::to_owned), key: key.clone() });
