@@ -248,7 +248,7 @@ impl Inbound {
             );
             return;
         }
-        let Some(response) = route.integration.answer_now(&handle.info, Some(message)) else {
+        let Some(response) = &mut route.integration.answer_now(&handle.info, Some(message)) else {
             self.call(stage, route_key, route, in_flight);
             return;
         };
@@ -476,7 +476,7 @@ impl MessageCall {
             response =
                 reply_types::with_data_type(&self.stage, &self.key, &self.in_flight, response)?;
         }
-        reply(&self.in_flight, &self.route, response, self.request.trace, &self.inbound)
+        reply(&self.in_flight, &self.route, &mut response, self.request.trace, &self.inbound)
     }
 }
 
@@ -577,10 +577,12 @@ fn finish_message(
 /// Stores the connection state that the integration's response sets, and sends the response to the
 /// client if the route is two-way. Fails if the response is too large, or the client's queue has no
 /// capacity for it.
+///
+/// Takes the body and the metadata out of `response`, which is cheaper than moving all of it.
 fn reply(
     in_flight: &InFlight,
     route: &Route,
-    response: IntegrationResponse,
+    response: &mut IntegrationResponse,
     trace: Option<TraceContext>,
     inbound: &Inbound,
 ) -> Result<(), CallError> {
@@ -588,7 +590,7 @@ fn reply(
         set_connection_state(&in_flight.handle, state);
     }
 
-    let body = if route.is_two_way { response.body } else { None };
+    let body = if route.is_two_way { response.body.take() } else { None };
     let bytes = body.as_ref().map_or(0, |body| body.payload.len());
     let is_hub_reply = in_flight.event.is_some() || route.integration.is_webhook();
     let bytes_max =
@@ -603,7 +605,7 @@ fn reply(
         None => TraceSpan::default(),
     };
     let body = body.map(|body| PostBody::Unchecked(body, response.data_type));
-    let body = match (body, response.metadata) {
+    let body = match (body, response.metadata.take()) {
         // Only the reply to an event can carry metadata.
         (Some(body), Some(metadata)) if in_flight.event.is_some() => {
             Some(PostBody::Typed(body.content().into_owned().with_metadata(metadata)))
