@@ -123,6 +123,7 @@ impl PublishStream {
                 }
                 Err(error) => respond(Err(error)),
             }
+            requests.take_turns().await;
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
-use posthorn_base::batch::take_turns;
+use posthorn_base::batch;
 use posthorn_base::draining::Draining;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::limits::call_memory::CallMemoryCharge;
@@ -147,14 +147,22 @@ impl<Q: prost::Message + Default, A> RequestStream<Q, A> {
         self.fault.as_ref().and(self.messages.faulty_connection)
     }
 
+    /// Lets other tasks run if this one has used up its turn. First releases the charge for the
+    /// last request.
+    ///
+    /// Takes `&mut self` because the body is not `Sync`.
+    pub(crate) async fn take_turns(&mut self) {
+        drop(self.take_charge());
+        batch::take_turns().await;
+    }
+
     /// Waits for capacity for a response, and then reads the next request.
     ///
     /// Returns `None` if the caller has sent all its requests. Must not be called again after an
-    /// error.
+    /// error. May not yield while requests are ready, so the task must call [`Self::take_turns`].
     pub(crate) async fn next(&mut self) -> Result<Option<(Q, StreamResponder<A>)>, Status> {
         // Release the charge for the previous request.
         drop(self.take_charge());
-        take_turns().await;
         let place_charge = self.charge_place().await;
         let permit = self.responses.clone().reserve_owned().await;
         let permit = permit.map_err(|_| Status::cancelled("the caller has left"))?;

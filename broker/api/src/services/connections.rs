@@ -25,18 +25,19 @@ use posthorn_proto::v1::{
 };
 use posthorn_runtime::telemetry::TraceSpan;
 use posthorn_types::ids::ConnectionId;
+use posthorn_types::limits::call_memory::CallMemoryCharge;
 use posthorn_types::message::idempotency::IdempotencyKey;
-use posthorn_types::message::outcome::{ConnectionDetails, DeliverError};
-use posthorn_types::message::post::Post;
+use posthorn_types::message::outcome::{ConnectionDetails, DeliverError, Outcome};
+use posthorn_types::message::post::{Post, PostBody};
 use posthorn_types::message::websocket::{Message, MessageKind, compact};
 use posthorn_types::queues::outbox::Progress;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::calls::call_span::{
     begin_grpc, begin_in_stream, end_grpc, end_in_stream, set_connection_id,
 };
-use crate::calls::request_streams::{self, RequestStream};
+use crate::calls::request_streams::{self, RequestStream, StreamResponder};
 use crate::calls::responses::Responses;
 use crate::checks::bodies::framing::MessageReader;
 use crate::checks::callers::audit::Audit;
@@ -57,6 +58,11 @@ use crate::services::{ended_connections, listing};
 /// The most payload bytes that one stream may have in flight. It is a quarter of what all posts
 /// together may have in flight to one other node or linked cluster.
 const IN_FLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// How many posts a stream handles before it checks whether its turn is over. Posts of one turn
+/// share their packets to other nodes. With a check after each post, a slow node would send smaller
+/// packets, and so have even more work.
+const POSTS_PER_TURN_CHECK: u64 = 64;
 
 /// The implementation of `ConnectionService`.
 pub(crate) struct ConnectionApi {
@@ -285,6 +291,33 @@ struct PostStream {
     headers: MessageHeaders,
 }
 
+/// A post of a stream that waits for its outcome.
+struct PendingPost {
+    sequence: u64,
+    /// Its space in the stream's window.
+    permit: Option<OwnedSemaphorePermit>,
+    /// The memory of its request, if the post waits for its client.
+    charge: Option<CallMemoryCharge>,
+    scope: Scope,
+    record: PostRecord,
+    span: TraceSpan,
+    responder: StreamResponder<PostToConnectionsResponse>,
+}
+
+impl PendingPost {
+    /// Releases the post's space and memory, and responds.
+    fn finish(mut self: Box<Self>, outcome: Outcome) {
+        drop((self.permit, self.charge));
+        self.record.on_outcome(outcome, &self.scope);
+        // Count the post before its caller can see the response.
+        drop(self.record);
+
+        let outcome = outcome.map_err(ApiError::from);
+        end_in_stream(self.span, &outcome);
+        self.responder.send(to_stream_response(self.sequence, outcome));
+    }
+}
+
 impl PostStream {
     /// Handles posts in order until the caller ends the stream or disconnects.
     async fn run(
@@ -293,6 +326,7 @@ impl PostStream {
     ) -> Result<(), Status> {
         // Limits the payload bytes that this stream has in flight.
         let window = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));
+        let mut posts: u64 = 0;
         while let Some((PostToConnectionsRequest { sequence, post }, responder)) =
             requests.next().await.inspect_err(|status| self.on_read_error(status))?
         {
@@ -304,10 +338,6 @@ impl PostStream {
                 record.set_connection(id);
             }
             let checked = self.check(post, requests.check_decoded(), &span);
-            let respond = move |outcome: Result<(), ApiError>| {
-                end_in_stream(span, &outcome);
-                responder.send(to_stream_response(sequence, outcome));
-            };
 
             match checked {
                 Ok((id, scope, post)) => {
@@ -318,22 +348,32 @@ impl PostStream {
                         Progress::Accepted => (post.body.bytes().min(IN_FLIGHT_BYTES_MAX), None),
                         Progress::Written | Progress::Answered => (0, requests.take_charge()),
                     };
-                    let permit = window.clone().acquire_many_owned(window_bytes as u32).await;
-                    let recorded_scope = scope.clone();
-                    let release_and_respond = move |outcome: Result<(), _>| {
-                        drop((permit, charge));
-                        record.on_outcome(outcome, &recorded_scope);
-                        drop(record);
-                        respond(outcome.map_err(ApiError::from));
-                    };
-                    let calls = &self.engine.calls;
-                    calls.post_then(id, scope, post, self.post_timeout, release_and_respond).await;
+                    let permit = window.clone().acquire_many_owned(window_bytes as u32).await.ok();
+                    // Boxed, because each layer below would otherwise copy it.
+                    let pending = Box::new(PendingPost {
+                        sequence,
+                        permit,
+                        charge,
+                        scope: scope.clone(),
+                        record,
+                        span,
+                        responder,
+                    });
+                    let finish = move |outcome| pending.finish(outcome);
+                    self.engine.calls.post_then(id, scope, post, self.post_timeout, finish).await;
                 }
                 Err(error) => {
                     record.on_error(&error);
                     drop(record);
-                    respond(Err(error));
+                    let outcome = Err(error);
+                    end_in_stream(span, &outcome);
+                    responder.send(to_stream_response(sequence, outcome));
                 }
+            }
+
+            posts += 1;
+            if posts.is_multiple_of(POSTS_PER_TURN_CHECK) {
+                requests.take_turns().await;
             }
         }
         Ok(())
@@ -423,10 +463,17 @@ fn parse_post(
 
     let idempotency_key =
         (!idempotency_key.is_empty()).then(|| IdempotencyKey::new(caller.name(), &idempotency_key));
-    let post = match headers.data_type {
-        Some(data_type) => typed_post(data_type, message.payload)?,
-        None => Post::new(message),
-    };
     let trace = span.context().map(Box::new);
-    Ok((connection, Arc::new(Post { progress, idempotency_key, trace, ..post })))
+    // Each branch builds its post in one expression, which saves a copy for the usual kind.
+    let post = match headers.data_type {
+        Some(data_type) => {
+            let typed = typed_post(data_type, message.payload)?;
+            Arc::new(Post { progress, idempotency_key, trace, ..typed })
+        }
+        None => {
+            let body = PostBody::Unchecked(message, None);
+            Arc::new(Post { progress, idempotency_key, trace, ..Post::from(body) })
+        }
+    };
+    Ok((connection, post))
 }
