@@ -5,7 +5,7 @@ use super::facts::{CallFacts, Connection, Facts};
 use super::histories::{is_cut_short, may_lose_history};
 use super::reach::Reach;
 use super::routes::may_outlast_call;
-use crate::swarm::config::SHORT_LIFETIME_S;
+use crate::swarm::config::{SHORT_LIFETIME_S, SMALL_QUEUE};
 use crate::swarm::history::{ClientKind, Effect, NEVER, Operation, SECOND, Seen, Target, Time};
 use crate::swarm::plan::{Feature, HISTORY_GROUPS};
 use crate::swarm::workload::{BLOCK_S, CLOSE_CODE, UNWELCOME};
@@ -252,12 +252,20 @@ fn may_fail(facts: &Facts<'_>, connection: &Connection<'_>, alive: Time) -> bool
 pub(super) fn may_overflow(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
     let mut events = connection.invocations.iter().map(|(_, event)| event);
     let disconnect = events.find(|event| event.route == "$disconnect");
-    // The node that calls it for a failed one does not know the reason, but the client does.
+    // The node that calls it for a failed one does not know the reason. A client that had a socket
+    // was told the reason. For a client without a socket, the missing messages are the evidence.
     let is_told = |(_, seen): &(Time, &Seen)| matches!(seen, Seen::Ended(_, reason) if reason.contains("unacknowledged"));
     let has_failed = |node| facts.causes.failure_of(node, at, connection.disconnected()).is_some();
-    let is_inherited = connection.seen.iter().any(is_told)
-        && facts.plan.nodes_of(connection.cell).into_iter().any(has_failed);
+    let is_inherited = facts.plan.nodes_of(connection.cell).into_iter().any(has_failed)
+        && (connection.seen.iter().any(is_told) || has_missed_full_queue(facts, connection, at));
     facts.plan.has(Feature::SmallQueues)
         && connection.message_sent_after(at).is_none()
         && (is_inherited || disconnect.is_none_or(|event| event.reason.contains("unacknowledged")))
+}
+
+/// Whether the messages that succeeded before this time, but never arrived, fill a small queue.
+fn has_missed_full_queue(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) -> bool {
+    let accepted = facts.sent_to(connection).filter(|call| call.name < at && call.has_succeeded());
+    let missed = accepted.filter(|call| !connection.messages.contains_key(&call.name));
+    missed.count() >= SMALL_QUEUE
 }

@@ -1,8 +1,9 @@
 //! The promises for stalled clients, invalid requests and the slow calls of reliable clients.
 
 use super::{SEND, Story};
+use crate::swarm::config::SMALL_QUEUE;
 use crate::swarm::history::*;
-use crate::swarm::plan::Feature::{self, InvalidRequests, WaitFor};
+use crate::swarm::plan::Feature::{self, InvalidRequests, SmallQueues, WaitFor};
 
 impl Story {
     /// Sends a stream in which a post for a reading client follows one for a stalled client. The
@@ -89,5 +90,30 @@ fn a_reliable_client_keeps_its_socket_while_its_call_runs_at_a_draining_owner() 
         }
         story.see(Seen::Lost(Some(1012)));
         assert_eq!(story.violated(), Vec::from_iter(is_wrong.then_some("replies")));
+    }
+}
+
+/// After a crash, `$disconnect` no longer names the overflow that has ended the connection.
+#[test]
+fn an_absent_client_may_overflow_just_before_its_node_crashes() {
+    for (missed, crashes, is_wrong) in
+        [(SMALL_QUEUE, true, false), (SMALL_QUEUE - 1, true, true), (SMALL_QUEUE, false, true)]
+    {
+        let mut story = Story::with_features(&[SmallQueues]);
+        story.see(Seen::Dropped);
+        for _ in 0..missed {
+            story.call(SEND, "chat-0");
+        }
+        story.see(Seen::Resumed(0));
+        story.see(Seen::Ended(Some(1008), "The connection cannot be recovered".into()));
+        if crashes {
+            story.fault(Effect::Crash(0));
+        }
+        story.invoke("first", "$disconnect", story.client);
+        assert_eq!(
+            story.violated().contains(&"ends"),
+            is_wrong,
+            "{missed} missed, crash: {crashes}"
+        );
     }
 }
