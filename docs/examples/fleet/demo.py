@@ -42,7 +42,8 @@ def secret(name: str) -> str:
     return file.read_text().strip()
 
 
-LOGIN_KEY, EVENTS_KEY = secret("login.key"), secret("events.key")
+LOGIN_KEY = jwt.Key.load(secret("login.key"), "HS256")
+EVENTS_KEY = secret("events.key")
 vehicles = {
     "bus-1": Vehicle(10, 20, ("Airport", "Station"), is_shuttle=True),
     "bus-2": Vehicle(80, 40, ("Market", "Depot", "Harbour"), is_shuttle=True),

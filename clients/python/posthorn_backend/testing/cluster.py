@@ -8,6 +8,7 @@ import signal
 import socket
 import sysconfig
 import time
+from base64 import urlsafe_b64encode
 from contextlib import ExitStack, suppress
 from inspect import iscoroutinefunction
 from pathlib import Path
@@ -108,7 +109,9 @@ class Cluster:
         now = int(time.time())
         usual = {"iss": rules.get("issuer"), "aud": rules.get("audience"), "iat": now, "exp": now + 3600}
         payload = {name: value for name, value in usual.items() if value} | rules.get("required_claims", {})
-        return jwt.encode(payload | subject | (claims or {}), Path(rules["secret_file"]).read_text().strip())
+        secret = Path(rules["secret_file"]).read_text().strip()
+        key = jwt.PyJWK({"kty": "oct", "k": urlsafe_b64encode(secret.encode()).decode().rstrip("=")}, "HS256")
+        return jwt.encode(payload | subject | (claims or {}), key)
 
     def send_signal(self, node: int, number: int) -> None:
         """Kills (SIGKILL), drains (SIGTERM), freezes (SIGSTOP) or thaws (SIGCONT) a node. Needs `pgrep`."""
