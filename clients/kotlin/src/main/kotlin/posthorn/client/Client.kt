@@ -79,7 +79,7 @@ public class Client internal constructor(private val engine: Engine) : Closeable
         launch(start = CoroutineStart.UNDISPATCHED) {
             events.collect { event ->
                 if (retry(event, onError, handler)) return@collect
-                // Only a cancellation leaves the event unhandled.
+                // The cancellation leaves the event unhandled.
                 cancel()
                 ensureActive()
             }

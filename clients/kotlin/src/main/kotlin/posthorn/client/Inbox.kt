@@ -8,7 +8,9 @@
 
 package posthorn.client
 
+import kotlinx.coroutines.CancellationException
 import kotlinx.coroutines.Job
+import kotlinx.coroutines.TimeoutCancellationException
 import kotlinx.coroutines.channels.Channel
 import kotlinx.coroutines.currentCoroutineContext
 import kotlinx.coroutines.flow.FlowCollector
@@ -105,8 +107,10 @@ internal class Inbox(private val owner: Owner) {
         try {
             collector.emit(entry.event)
         } catch (error: Throwable) {
-            // Operators such as `first` throw after they have got the event. Only a cancellation leaves it unhandled.
-            if (currentCoroutineContext().isActive) release(entry)
+            // Operators such as `first` throw a CancellationException after they have got the event, without a cancellation.
+            val hasFailed = error !is CancellationException || error is TimeoutCancellationException
+            val needsRetry = hasFailed && (entry.event is Message || entry.event is Reset)
+            if (currentCoroutineContext().isActive && !needsRetry) release(entry)
             throw error
         }
         release(entry)

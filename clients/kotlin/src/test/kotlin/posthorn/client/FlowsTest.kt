@@ -150,6 +150,17 @@ class FlowsTest : ClientCase() {
     }
 
     @Test
+    fun `a message whose collector fails goes to the next collector`() = test {
+        val messages = client.events.filterIsInstance<Message>()
+        settle()
+        for (number in 1..3) node.publish(null, number)
+        assertTrue(runCatching { messages.collect { error("the disk is full") } }.isFailure)
+        assertTrue(runCatching { messages.collect { withTimeout(1) { awaitCancellation() } } }.isFailure)
+        assertEquals("1", client.events.nextMessage())
+        assertEquals("2", client.events.nextMessage())
+    }
+
+    @Test
     fun `the client gets the messages that a cancelled join of a group from the token has not handled`() = test {
         val join = begin { client.join("given").collect { awaitCancellation() } }
         settle()
