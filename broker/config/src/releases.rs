@@ -15,7 +15,7 @@ use crate::api::stage_variables;
 use crate::deployed::{Document, Export};
 use crate::output::schema;
 use crate::parsing::error::ConfigError;
-use crate::parsing::source::{self, FileTexts};
+use crate::parsing::source::{self, FileTexts, Locator};
 
 const RELEASES: [Release; 1] =
     [Release { name: "0.9.0", schema: include_str!("releases/0.9.0.json") }];
@@ -112,6 +112,7 @@ impl Comparison {
         });
         let tree = tree.unwrap_or_default();
 
+        let mut locator = Locator::default();
         for Difference { key, kind } in self.differences(&tree) {
             let advice = match kind {
                 DifferenceKind::Omitted => "add it",
@@ -121,7 +122,7 @@ impl Comparison {
             let rule = format!("{}: {advice}", self.describe(&kind));
             let error = match source::variable_for(environment, &key) {
                 Some(_) => ConfigError::new(Path::new("environment"), &key, rule),
-                None => source::with_location(ConfigError::new(file, &key, rule)),
+                None => locator.locate(ConfigError::new(file, &key, rule)),
             };
             self.errors.push(error);
         }

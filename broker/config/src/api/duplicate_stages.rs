@@ -4,6 +4,7 @@
 //! `/chat/prod`, or at the short path `/prod`. If several APIs have a stage `prod`, the short path
 //! is ambiguous and leads to none of them. A node with a `default_api` has no such paths.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::api::Api;
@@ -20,11 +21,15 @@ pub(crate) fn warn(files: &[ApiFile], findings: &Findings) {
         .filter(|(_, api)| !api.disable_execute_api_endpoint)
         .collect();
 
+    let mut first_with_stage = BTreeMap::new();
     for (index, (file, api)) in apis.iter().enumerate() {
         let mut duplicates = Vec::new();
         for name in api.stages.keys() {
-            let earlier = apis[..index].iter().find(|(_, other)| other.stages.contains_key(name));
-            let Some((other_file, other)) = earlier else { continue };
+            let first = *first_with_stage.entry(name).or_insert(index);
+            if first == index {
+                continue;
+            }
+            let (other_file, other) = &apis[first];
             let in_other_file = if other_file == file {
                 String::new()
             } else {

@@ -38,8 +38,14 @@ pub(super) fn warnings(raw: &RawApi, api: &Api) -> Vec<Fault> {
         ));
     }
 
+    let mut routes_by_integration: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for (key, route) in &api.routes {
+        let routes = routes_by_integration.entry(&*route.integration).or_default();
+        routes.push((key.as_str(), route.is_two_way));
+    }
     for (id, integration) in &raw.integrations {
-        warnings.extend(integration_warnings(raw, api, id, integration));
+        let routes = routes_by_integration.remove(&**id).unwrap_or_default();
+        warnings.extend(integration_warnings(raw, id, integration, &routes));
     }
 
     if raw.stages.is_empty() {
@@ -62,21 +68,15 @@ pub(super) fn warnings(raw: &RawApi, api: &Api) -> Vec<Fault> {
     warnings
 }
 
-/// Returns all warnings for the integration `id`.
+/// Returns all warnings for the integration `id`. `routes` has the key of each of its routes, and
+/// whether that is two-way.
 fn integration_warnings(
     raw: &RawApi,
-    api: &Api,
     id: &str,
     integration: &RawIntegration,
+    routes: &[(&str, bool)],
 ) -> Vec<Fault> {
     let place = format!("integrations.{id}");
-    let routes: Vec<_> = api
-        .routes
-        .iter()
-        .filter(|(_, route)| *route.integration == *id)
-        .map(|(key, route)| (key.as_str(), route.is_two_way))
-        .collect();
-
     let mut warnings = Vec::new();
     // Only custom integrations use templates and responses. Other types already get a warning for
     // having any.
@@ -85,7 +85,7 @@ fn integration_warnings(
         warnings.extend(unselected_responses(&place, integration));
     }
     if !routes.is_empty() {
-        warnings.extend(needing_another_route(&place, integration, &routes));
+        warnings.extend(needing_another_route(&place, integration, routes));
         let has_no_body = |key: &str| key == RouteKey::CONNECT || key == RouteKey::DISCONNECT;
         if routes.iter().all(|(key, _)| has_no_body(key)) {
             warnings.extend(needing_a_body(&place, integration));

@@ -27,7 +27,7 @@ use crate::output::{definitions, schema};
 use crate::parsing::blanks::BlankChecker;
 use crate::parsing::error::{ConfigError, DUPLICATE_KEY, Fault};
 use crate::parsing::findings::{ConfigErrors, Findings, ScopedFindings};
-use crate::parsing::source::{self, FileTexts};
+use crate::parsing::source::{self, FileTexts, Locator};
 use crate::parsing::yaml;
 
 /// The maximum nesting of a document. An export nests it further, and must stay within the limits
@@ -343,9 +343,9 @@ fn format_line(ConfigError { key, rule, .. }: ConfigError, bytes_max: usize) -> 
 }
 
 /// Turns one of the [`error_lines`] back into an error, with its line and column in `file`.
-pub fn locate(file: &Path, line: &str) -> ConfigError {
+pub fn locate(locator: &mut Locator, file: &Path, line: &str) -> ConfigError {
     let (key, message) = line.split_once(": ").unwrap_or(("", line));
-    source::with_location(ConfigError::new(file, key, message.to_owned()))
+    locator.locate(ConfigError::new(file, key, message.to_owned()))
 }
 
 /// Iterates over the members of an object. Any other value has none.

@@ -29,3 +29,4 @@ pub use crate::deployed::export::{
 pub use crate::deployed::footprint::Footprint;
 pub use crate::deployed::promotion::{Promoted, Promotion};
 pub use crate::deployed::review::{Difference, Review};
+pub use crate::parsing::source::Locator;

@@ -8,11 +8,12 @@
 //! Invariant: a file with errors is never used, so these defaults have no effect.
 
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::parsing::error::{ConfigError, Fault};
-use crate::parsing::source::with_location;
+use crate::parsing::source::Locator;
 
 /// All errors of a configuration, in the order of its lines.
 #[derive(Debug, Clone)]
@@ -23,11 +24,19 @@ pub struct ConfigErrors(pub Vec<ConfigError>);
 pub(crate) struct Findings {
     /// Whether an unreadable *key file* (a file with a secret or a public key) is only a warning.
     may_lack_key_files: bool,
-    errors: RefCell<Vec<ConfigError>>,
+    errors: RefCell<FindingList>,
     /// Errors that leave the rest of the configuration usable, such as those of a rejected API
     /// file.
-    tolerated: RefCell<Vec<ConfigError>>,
-    warnings: RefCell<Vec<ConfigError>>,
+    tolerated: RefCell<FindingList>,
+    warnings: RefCell<FindingList>,
+}
+
+/// Findings in the order of their arrival, with an index that recognizes repetitions.
+#[derive(Debug, Default)]
+struct FindingList {
+    findings: Vec<ConfigError>,
+    /// The rules of the findings, by file and key.
+    rules: BTreeMap<(PathBuf, String), BTreeSet<String>>,
 }
 
 /// Records findings for one item of one file. The keys of its faults are relative to that item.
@@ -53,13 +62,15 @@ impl std::error::Error for ConfigErrors {}
 impl ConfigErrors {
     /// Merges two lists of errors. An error of `others` is skipped if its file and key already have
     /// one.
-    pub fn and(mut self, others: Option<&ConfigErrors>) -> ConfigErrors {
-        if let Some(others) = others {
-            for other in &others.0 {
-                add_unless_known(&mut self.0, other.clone());
-            }
+    pub fn and(self, others: Option<&ConfigErrors>) -> ConfigErrors {
+        let mut merged = FindingList::default();
+        for error in self.0 {
+            merged.add(error);
         }
-        self
+        for other in others.into_iter().flat_map(|others| &others.0) {
+            merged.add_unless_key_is_known(other.clone());
+        }
+        ConfigErrors(merged.findings)
     }
 
     /// The [summary](ConfigError::summary) of the first error, and the number of the others.
@@ -102,22 +113,24 @@ impl Findings {
         } else {
             &self.errors
         };
-        add_unless_known(&mut list.borrow_mut(), error);
+        list.borrow_mut().add_unless_key_is_known(error);
     }
 
     /// Records an error that leaves the rest of the configuration usable.
     pub(crate) fn tolerate(&self, error: ConfigError) {
-        add_unless_known(&mut self.tolerated.borrow_mut(), error);
+        self.tolerated.borrow_mut().add_unless_key_is_known(error);
     }
 
     /// Returns the tolerated errors, or `None` if there are none.
     pub(crate) fn tolerated(&self) -> Option<ConfigErrors> {
-        let errors = self.tolerated.borrow().clone();
+        let errors = self.tolerated.borrow().findings.clone();
         (!errors.is_empty()).then(|| ConfigErrors(locate_and_sort(errors)))
     }
 
     pub(crate) fn warn_of_all(&self, warnings: &[ConfigError]) {
-        self.warnings.borrow_mut().extend_from_slice(warnings);
+        for warning in warnings {
+            self.warnings.borrow_mut().add(warning.clone());
+        }
     }
 
     /// Returns the result and the warnings, if there is a result and all errors are tolerated.
@@ -126,13 +139,12 @@ impl Findings {
         self,
         result: Option<T>,
     ) -> Result<(T, Vec<ConfigError>), ConfigErrors> {
-        let errors = self.errors.into_inner();
-        let warnings = self.warnings.into_inner();
+        let errors = self.errors.into_inner().findings;
+        let tolerated = self.tolerated.into_inner().findings;
+        let warnings = self.warnings.into_inner().findings;
         match result {
             Some(result) if errors.is_empty() => Ok((result, locate_and_sort(warnings))),
-            Some(_) | None => {
-                Err(ConfigErrors(locate_and_sort([errors, self.tolerated.into_inner()].concat())))
-            }
+            Some(_) | None => Err(ConfigErrors(locate_and_sort([errors, tolerated].concat()))),
         }
     }
 }
@@ -151,7 +163,7 @@ impl ScopedFindings<'_> {
     /// key already has a warning.
     pub(crate) fn warn(&self, fault: Fault) {
         let warning = ConfigError::from_fault(self.file, self.key, fault);
-        add_unless_known(&mut self.findings.warnings.borrow_mut(), warning);
+        self.findings.warnings.borrow_mut().add_unless_key_is_known(warning);
     }
 
     /// Like `warn`, but also records the warning if its key already has one with a different text.
@@ -159,12 +171,28 @@ impl ScopedFindings<'_> {
     pub(crate) fn warn_additionally(&self, fault: Fault) {
         let warning = ConfigError::from_fault(self.file, self.key, fault);
         let mut warnings = self.findings.warnings.borrow_mut();
-        let is_known = warnings.iter().any(|known| {
-            known.key == warning.key && known.rule == warning.rule && known.file == warning.file
-        });
-        if !is_known {
-            warnings.push(warning);
+        if !warnings.rules_at(&warning).contains(&warning.rule) {
+            warnings.add(warning);
         }
+    }
+}
+
+impl FindingList {
+    fn add(&mut self, finding: ConfigError) {
+        self.rules_at(&finding).insert(finding.rule.clone());
+        self.findings.push(finding);
+    }
+
+    /// Adds a finding, unless the list has one for the same file and key.
+    fn add_unless_key_is_known(&mut self, finding: ConfigError) {
+        if self.rules_at(&finding).is_empty() {
+            self.add(finding);
+        }
+    }
+
+    /// The rules of the listed findings that have the file and the key of `finding`.
+    fn rules_at(&mut self, finding: &ConfigError) -> &mut BTreeSet<String> {
+        self.rules.entry((finding.file.clone(), finding.key.clone())).or_default()
     }
 }
 
@@ -177,26 +205,16 @@ fn is_unreadable_key_file(error: &ConfigError) -> bool {
     is_key_file && error.rule.contains("(os error ")
 }
 
-/// Adds a finding, unless the list has one for the same file and key.
-fn add_unless_known(findings: &mut Vec<ConfigError>, finding: ConfigError) {
-    let is_known = |known: &ConfigError| known.file == finding.file && known.key == finding.key;
-    if !findings.iter().any(is_known) {
-        findings.push(finding);
-    }
-}
-
 /// Looks up the line of each finding, and sorts them by file and line. Files stay in the order in
 /// which they were read.
 fn locate_and_sort(findings: Vec<ConfigError>) -> Vec<ConfigError> {
-    let mut findings: Vec<_> = findings.into_iter().map(with_location).collect();
-    let mut files = Vec::new();
-    for finding in &findings {
-        if !files.contains(&finding.file) {
-            files.push(finding.file.clone());
-        }
+    let mut locator = Locator::default();
+    let mut findings: Vec<_> =
+        findings.into_iter().map(|finding| locator.locate(finding)).collect();
+    let mut file_numbers = BTreeMap::new();
+    for (index, finding) in findings.iter().enumerate() {
+        file_numbers.entry(finding.file.clone()).or_insert(index);
     }
-    findings.sort_by_key(|finding| {
-        (files.iter().position(|file| *file == finding.file), finding.place)
-    });
+    findings.sort_by_cached_key(|finding| (file_numbers[&finding.file], finding.place));
     findings
 }

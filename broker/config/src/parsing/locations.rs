@@ -60,12 +60,10 @@ impl Tree {
     fn step<'t, 'k>(&'t self, key: &'k str) -> Option<(&'t Spanned<Tree>, &'k str)> {
         match self {
             Tree::Map(map) => {
-                let candidates = map.iter().filter_map(|(name, inner)| {
-                    let rest = key.strip_prefix(&**name)?;
-                    let is_whole_name = rest.is_empty() || rest.starts_with(['.', '[']);
-                    is_whole_name.then_some((name, inner, rest))
-                });
-                let (_, inner, rest) = candidates.max_by_key(|(name, ..)| name.len())?;
+                let inner_ends = key.rmatch_indices(['.', '[']).map(|(end, _)| end);
+                let mut ends = [key.len()].into_iter().chain(inner_ends);
+                let (inner, rest) =
+                    ends.find_map(|end| Some((map.get(&key[..end])?, &key[end..])))?;
                 Some((inner, rest.strip_prefix('.').unwrap_or(rest)))
             }
             Tree::List(list) => {

@@ -35,8 +35,11 @@ const ENVIRONMENT_PREFIX: &str = "POSTHORN_";
 /// Maximum number of errors that are reported for one file.
 const ERRORS_MAX: usize = 100;
 /// The maximum number of values that `read_tree` repairs. Its text comes from a caller of the API,
-/// and each repair costs a pass through the whole tree.
+/// and a repair can cost a pass through the whole tree.
 const REPAIRS_MAX: usize = 100;
+/// After this many repairs, each value is tried alone. That costs as much as some passes through
+/// the tree, and saves a pass for each further repair.
+const REPAIRS_BEFORE_PROBING: usize = 8;
 
 /// The record of the files that were read within [`noting_files`].
 #[derive(Default)]
@@ -70,6 +73,13 @@ impl fmt::Debug for FileTexts {
     }
 }
 
+/// Adds lines and columns to errors. It parses each file once, however many errors the file has.
+#[derive(Default)]
+pub struct Locator {
+    /// `None` stands for a file that cannot be read or parsed.
+    files: BTreeMap<PathBuf, Option<Locations>>,
+}
+
 /// An environment variable that overrides a setting: its name, the setting's path, and its value.
 type Override<'e> = (&'e String, String, &'e String);
 /// A deserialized file, and the tree that it was deserialized from.
@@ -82,16 +92,17 @@ thread_local! {
     static NOTES: RefCell<FileNotes> = RefCell::default();
 }
 
-/// Looks up the line and column of an error, if it has none. Validation knows only the key.
-pub(crate) fn with_location(error: ConfigError) -> ConfigError {
-    let ConfigError { file, place, key, rule } = error;
-    let place = match place {
-        Some((line, _)) if line > 0 => place,
-        Some(_) | None => {
-            peek(&file).ok().and_then(|text| Locations::parse(&text)?.line_and_column(&key))
+impl Locator {
+    /// Looks up the line and column of an error, if it has none. Validation knows only the key.
+    pub(crate) fn locate(&mut self, error: ConfigError) -> ConfigError {
+        if error.place.is_some_and(|(line, _)| line > 0) {
+            return error;
         }
-    };
-    ConfigError { file, place, key, rule }
+        let parse = |file: &PathBuf| Locations::parse(&peek(file).ok()?);
+        let locations = self.files.entry(error.file.clone()).or_insert_with_key(parse);
+        let place = locations.as_ref().and_then(|locations| locations.line_and_column(&error.key));
+        ConfigError { place, ..error }
+    }
 }
 
 /// Reads a file, applies the environment variables, and deserializes it. Passes each error to
@@ -293,7 +304,8 @@ fn deserialize<T: DeserializeOwned>(
     spelling: impl Fn(&[String]) -> Option<String>,
     mut report: impl FnMut(&str, &str),
 ) -> Option<Parsed<T>> {
-    let mut repaired = BTreeSet::new();
+    let mut repaired: BTreeSet<Vec<String>> = BTreeSet::new();
+    let mut single_repairs = 0;
     let mut removed = BTreeSet::new();
     let mut is_usable = true;
     while removed.len() < ERRORS_MAX {
@@ -305,14 +317,23 @@ fn deserialize<T: DeserializeOwned>(
         let rule = error.inner().to_string();
 
         // Repair a value that only has the wrong quotes, but each value only once.
-        if let Some(value) = value_at(&mut tree, &steps)
-            && let Some(requoted) =
-                with_other_quotes(value, &rule, variable_at(overrides, &steps), || spelling(&steps))
-            && repaired.len() < repairs_max
-            && !repaired.contains(&steps)
-        {
-            repaired.insert(steps.clone());
+        let mut repair = |value: &mut Value, steps: &[String], rule: &str| {
+            if repaired.len() >= repairs_max || repaired.contains(steps) {
+                return false;
+            }
+            let variable = variable_at(overrides, steps);
+            let Some(requoted) = with_other_quotes(value, rule, variable, || spelling(steps))
+            else {
+                return false;
+            };
             *value = requoted;
+            repaired.insert(steps.to_vec())
+        };
+        if value_at(&mut tree, &steps).is_some_and(|value| repair(value, &steps, &rule)) {
+            single_repairs += 1;
+            if single_repairs == REPAIRS_BEFORE_PROBING {
+                probe_each::<T>(&mut tree, &mut Vec::new(), &mut repair);
+            }
             continue;
         }
 
@@ -343,6 +364,36 @@ fn deserialize<T: DeserializeOwned>(
         removed.insert(steps);
     }
     None
+}
+
+/// Deserializes each scalar in the sections below `value` alone, in a tree that has nothing else.
+/// If the scalar is invalid, passes it to `repair` with its steps and the error. `steps` lead to
+/// `value`.
+fn probe_each<T: DeserializeOwned>(
+    value: &mut Value,
+    steps: &mut Vec<String>,
+    repair: &mut impl FnMut(&mut Value, &[String], &str) -> bool,
+) {
+    match value {
+        Value::Object(members) => {
+            for (name, member) in members {
+                steps.push(name.clone());
+                probe_each::<T>(member, steps, repair);
+                steps.pop();
+            }
+        }
+        Value::Bool(_) | Value::Number(_) | Value::String(_) => {
+            let wrap = |inner, name: &String| Value::from_iter([(name.clone(), inner)]);
+            let alone = steps.iter().rfold(value.clone(), wrap);
+            if let Err(error) = serde_path_to_error::deserialize::<_, T>(&alone)
+                && steps_of(error.path()) == *steps
+            {
+                repair(value, steps, &error.inner().to_string());
+            }
+        }
+        // The meaning of an item can depend on its index.
+        Value::Array(_) | Value::Null => (),
+    }
 }
 
 /// Returns the value as if it were quoted differently, if that is what the error `rule` demands.

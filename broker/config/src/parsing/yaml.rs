@@ -37,8 +37,12 @@ const REMEDIES: &[(&str, &str)] = &[
 /// The keywords of JSON Schema whose lists contain names or values.
 const WORD_LISTS: [&str; 3] = ["enum", "required", "dependencies"];
 
-/// The maximum number of keys and values in a text. It limits the memory of the parsed tree.
+/// The maximum number of keys and values in a text, and their total size. An alias counts as a copy
+/// of its anchor's value, so these limit the memory of the parsed tree.
 const NODES_MAX: usize = 250_000;
+const SCALAR_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The maximum nesting of sections and lists.
+const DEPTH_MAX: usize = 64;
 
 /// The reason why a text is not exactly one valid YAML document.
 #[derive(Debug)]
@@ -75,7 +79,16 @@ impl std::error::Error for YamlError {}
 pub fn options() -> Options {
     serde_saphyr::options! {
         with_snippet: false,
-        budget: serde_saphyr::budget! { max_nodes: NODES_MAX },
+        budget: serde_saphyr::budget! {
+            max_nodes: NODES_MAX,
+            max_total_scalar_bytes: SCALAR_BYTES_MAX,
+            max_depth: DEPTH_MAX,
+            // Each of these is or adds a node, so they need no lower limits of their own.
+            max_aliases: NODES_MAX,
+            max_anchors: NODES_MAX,
+            max_merge_keys: NODES_MAX,
+            enforce_alias_anchor_ratio: false,
+        },
         tag_policy: TagPolicy::RejectUnsupported,
         // In YAML, `0XFF` and `0B1` are strings.
         lowercase_radix_prefixes_only: true,
@@ -237,12 +250,22 @@ fn rule_of(error: &Error) -> String {
             "the value does not fit its tag: remove the word that begins with !"
         }
         Error::Budget { breach: BudgetBreach::Depth { .. }, .. } => {
-            "sections and lists are nested too deeply"
+            return format!(
+                "sections and lists are nested too deeply: use up to {DEPTH_MAX} levels"
+            );
+        }
+        Error::Budget { breach: BudgetBreach::Documents { .. }, .. } => {
+            "the file has too many YAML documents: remove the lines `---`"
         }
         Error::Budget { .. }
         | Error::AliasReplayLimitExceeded { .. }
         | Error::AliasExpansionLimitExceeded { .. } => {
-            "the file has too many values or aliases: split it"
+            return format!(
+                "the file has more than {NODES_MAX} keys and values, or more than {} MiB, if each \
+                 alias counts as a copy: let routes share integrations and models, or move APIs \
+                 and schemas to files of their own",
+                SCALAR_BYTES_MAX >> 20
+            );
         }
         other => return with_remedy(&UserMessageFormatter.format_message(other)),
     };
@@ -285,6 +308,16 @@ mod tests {
             let error = parse_tree(text).unwrap_err();
             assert!(error.rule.starts_with(&format!("unknown tag `{tag}`")), "{error}");
         }
+    }
+
+    #[test]
+    fn aliases_are_limited_only_by_the_size_of_their_copies() {
+        let text = |uses| format!("- &a {{ b: c }}\n{}", "- *a\n- { <<: *a }\n".repeat(uses));
+        assert_eq!(parse_tree(&text(10_001)).unwrap(), json!(vec![json!({ "b": "c" }); 20_003]));
+
+        let text = format!("- &a [{}]\n{}", "b, ".repeat(1000), "- *a\n".repeat(250));
+        let error = parse_tree(&text).unwrap_err();
+        assert!(error.rule.contains("more than 250000 keys and values"), "{error}");
     }
 
     #[test]

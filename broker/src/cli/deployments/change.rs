@@ -60,7 +60,7 @@ impl<'a> CheckedChange<'a> {
         request.dry_run = true;
         let preview = service.deploy(&request, file).await?;
         for warning in preview.warnings.iter().chain(&preview.needs_force) {
-            warn(&located(file, warning));
+            warn(&located(&mut service.locator, file, warning));
         }
 
         let change = CheckedChange { arguments, file, request, preview };
@@ -115,7 +115,7 @@ impl<'a> CheckedChange<'a> {
 
         for warning in &response.warnings {
             if !self.preview.warnings.contains(warning) {
-                warn(&located(self.file, warning));
+                warn(&located(&mut service.locator, self.file, warning));
                 self.preview.warnings.push(warning.clone());
             }
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use posthorn_config::deployed::locate;
+use posthorn_config::deployed::{Locator, locate};
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::deployment_service_client::DeploymentServiceClient;
 use posthorn_proto::v1::{
@@ -53,6 +53,8 @@ pub(super) struct DeploymentClient<'a> {
     /// Whether a node has responded to any call. Until then, a broken connection suggests a wrong
     /// address, and is not retried.
     has_responded: bool,
+    /// Is shared by the APIs of a file, so that the file is parsed once for all their warnings.
+    pub locator: Locator,
 }
 
 /// The result of a deployment's dry run.
@@ -74,7 +76,12 @@ struct CallError {
 impl<'a> DeploymentClient<'a> {
     pub async fn connect(arguments: &'a CallArguments) -> Result<DeploymentClient<'a>, Exit> {
         let access = arguments.api.connect().await?;
-        Ok(DeploymentClient { arguments, access, has_responded: false })
+        Ok(DeploymentClient {
+            arguments,
+            access,
+            has_responded: false,
+            locator: Locator::default(),
+        })
     }
 
     /// Like [`Self::connect`], but waits up to `--timeout-s` for a node or a port-forward that is
@@ -84,7 +91,12 @@ impl<'a> DeploymentClient<'a> {
     ) -> Result<DeploymentClient<'a>, Exit> {
         let patience = Duration::from_secs(arguments.timeout_s.into());
         let access = arguments.api.connect_within(patience).await?;
-        Ok(DeploymentClient { arguments, access, has_responded: false })
+        Ok(DeploymentClient {
+            arguments,
+            access,
+            has_responded: false,
+            locator: Locator::default(),
+        })
     }
 
     /// Lists the deployments of all APIs.
@@ -319,8 +331,9 @@ impl<'a> DeploymentClient<'a> {
         let message = status.message();
         match reason_of(status).as_deref() {
             Some("INVALID_DOCUMENT") => {
+                let mut locator = Locator::default();
                 for line in message.lines() {
-                    fail(Exit::Usage, &located(file, line), None);
+                    fail(Exit::Usage, &located(&mut locator, file, line), None);
                 }
                 Exit::Usage
             }
@@ -348,9 +361,9 @@ impl<'a> DeploymentClient<'a> {
 }
 
 /// Adds the file and the line to a node's error or warning, if it begins with the key of a setting.
-pub(super) fn located(file: Option<&Path>, remark: &str) -> String {
+pub(super) fn located(locator: &mut Locator, file: Option<&Path>, remark: &str) -> String {
     match file {
-        Some(file) if remark.starts_with("apis.") => locate(file, remark).to_string(),
+        Some(file) if remark.starts_with("apis.") => locate(locator, file, remark).to_string(),
         _ => remark.to_owned(),
     }
 }
