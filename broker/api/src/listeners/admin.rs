@@ -111,10 +111,9 @@ async fn show_metrics(
     // Prometheus counts only the differences between samples, so it would miss the first events of
     // a new series. The exporter therefore shows a route's new series as zero once to each
     // Prometheus server, which it recognizes by its address.
-    let text = if headers.contains_key(SCRAPE_HEADER) {
-        admin.exporter.render_for(remote.ip)
-    } else {
-        admin.exporter.render()
+    let scraper = headers.contains_key(SCRAPE_HEADER).then_some(remote.ip);
+    let Some(text) = admin.exporter.scrape(scraper).await else {
+        return (StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n").into_response();
     };
     ([(header::CONTENT_TYPE, content_type)], text).into_response()
 }

@@ -3,6 +3,9 @@
 //! Most series are in the process's recorder. Those of APIs that are deployed at runtime have
 //! recorders of their own, so that they can be freed (see `series_owner`). The exporter merges the
 //! texts of all recorders.
+//!
+//! The work grows with the number of series, so it runs on blocking threads. On a worker, it would
+//! hold up clients.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,6 +14,8 @@ use std::time::{Duration, Instant};
 use metrics_exporter_prometheus::{BuildError, PrometheusHandle};
 use parking_lot::Mutex;
 use posthorn_base::cgroup::MemoryLimits;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
 
 use crate::telemetry::metrics::{deployments, loaded_files};
 use crate::telemetry::registry::exposition::{Exposition, RecorderText};
@@ -23,6 +28,8 @@ use crate::telemetry::registry::{series_owner, striped_counter};
 pub struct Exporter {
     handle: PrometheusHandle,
     scrapers: Arc<Mutex<Scrapers>>,
+    /// Has one permit, so that scrapes take only one core from the clients.
+    scraping: Arc<Semaphore>,
 }
 
 impl Exporter {
@@ -32,21 +39,36 @@ impl Exporter {
         let handle = series_owner::builder()?.install_recorder()?;
         #[cfg(target_os = "linux")]
         metrics_process::Collector::default().describe();
-        Ok(Exporter { handle, scrapers: Arc::default() })
+        Ok(Exporter::new(handle))
     }
 
-    /// Returns the current values of all series, in Prometheus's text format.
+    fn new(handle: PrometheusHandle) -> Exporter {
+        Exporter { handle, scrapers: Arc::default(), scraping: Arc::new(Semaphore::new(1)) }
+    }
+
+    /// Returns the current values of all series, in Prometheus's text format. This blocks.
     pub fn render(&self) -> String {
         self.render_after(None)
     }
 
-    /// Like [`Exporter::render`], but for the Prometheus server at this address. Prometheus counts
-    /// only the differences between samples. So a deployed route's series that have appeared since
-    /// this server's previous scrape are first shown as zero, or their first events would be missed
-    /// (see `scrapers`).
-    pub fn render_for(&self, scraper: IpAddr) -> String {
-        let previous_scrape = self.scrapers.lock().on_scrape(Instant::now(), scraper);
-        self.render_after(previous_scrape)
+    /// Like [`Exporter::render`], but on a blocking thread. Returns `None` if the runtime is
+    /// stopping.
+    ///
+    /// `scraper` is the caller's address, if it is a Prometheus server. Prometheus counts only the
+    /// differences between samples. So a deployed route's series that have appeared since this
+    /// server's previous scrape are first shown as zero, or their first events would be missed (see
+    /// `scrapers`).
+    pub async fn scrape(&self, scraper: Option<IpAddr>) -> Option<String> {
+        let permit = self.scraping.clone().acquire_owned().await.ok()?;
+        let previous_scrape =
+            scraper.and_then(|scraper| self.scrapers.lock().on_scrape(Instant::now(), scraper));
+        let this = self.clone();
+        let rendering = spawn_blocking(move || {
+            // The thread holds the permit, because it goes on if the caller leaves.
+            let _permit = permit;
+            this.render_after(previous_scrape)
+        });
+        rendering.await.ok()
     }
 
     /// Renders all series. Those of deployed routes that are newer than `previous_scrape` are shown
@@ -75,9 +97,40 @@ impl Exporter {
         let mut interval = tokio::time::interval(Duration::from_secs(5));
         loop {
             interval.tick().await;
-            self.handle.run_upkeep();
-            series_owner::run_upkeep();
-            striped_counter::export_all();
+            let handle = self.handle.clone();
+            let upkeep = spawn_blocking(move || {
+                handle.run_upkeep();
+                series_owner::run_upkeep();
+                striped_counter::export_all();
+            });
+            // The task fails only if the runtime is stopping.
+            let _ = upkeep.await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::mpsc;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[test]
+    fn a_scrape_is_not_rendered_by_the_worker() {
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        let recorder = series_owner::builder().unwrap().build_recorder();
+        metrics::with_local_recorder(&recorder, || metrics::counter!("visits").increment(1));
+        let exporter = Exporter::new(recorder.handle());
+        runtime.block_on(async {
+            let (release, released) = mpsc::channel::<()>();
+            spawn_blocking(move || released.recv());
+            let mut scrape = pin!(exporter.scrape(None));
+            assert!(scrape.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            drop(release);
+            assert!(scrape.await.unwrap().contains("visits 1\n"));
+        });
     }
 }
