@@ -10,6 +10,7 @@ use axum::routing::post;
 use futures_util::StreamExt as _;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, ClusterBuilder};
+use posthorn_chaos::commands::{failure_rows, output_of};
 use posthorn_chaos::raw::{self, next_frame};
 use posthorn_chaos::server::ServerTask;
 use posthorn_chaos::within;
@@ -173,6 +174,17 @@ async fn an_error_frame_says_which_message_failed() {
     }
     let frame = error_frame(&mut client, "").await;
     assert_eq!(frame.as_object().unwrap().len(), 3, "{frame}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_failure_of_a_message_with_too_many_levels_names_the_limit() {
+    let backend = Backend::start().await;
+    let cluster = backend.cluster("", "").await;
+    let mut client = cluster.client(0).await;
+    error_frame(&mut client, &format!(r#","deep":{}{}"#, "[".repeat(64), "]".repeat(64))).await;
+    cluster.await_failures(0, 1).await;
+    let failures = output_of(&cluster.node(0).at("api").to_string(), "failures").await;
+    assert!(failure_rows(&failures).contains("more than 64 levels"), "{failures}");
 }
 
 /// The error frame for a message without a matching route.

@@ -28,6 +28,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use posthorn_types::json::DEPTH_MAX;
 use posthorn_types::limits::budget::{Allowance, OverBudget};
 use posthorn_types::message::websocket::{Message, MessageKind};
 
@@ -122,15 +123,18 @@ impl<T> RouteTable<T> {
         }
     }
 
-    /// Explains to operators why a message has no route, by quoting up to 128 characters of its
-    /// key. Returns `None` if it has no key.
+    /// Explains to operators why a message has no route. Quotes up to 128 characters of its key.
     pub fn why_unrouted(&self, message: &Message, allowance: Allowance) -> Option<String> {
-        let body = text_of(message)?;
-        let key = self.expression.evaluate_with(&body, allowance).ok()?;
-        if key.is_empty() {
-            return None;
+        let Some(body) = text_of(message) else { return Some("the message is binary".to_owned()) };
+        match self.expression.evaluate_with(&body, allowance) {
+            Ok(key) if key.is_empty() => None,
+            Ok(key) => Some(format!("the route key is `{key:.128}`")),
+            Err(EvaluateError::NotJson) => {
+                Some(format!("the message is not JSON, or has more than {DEPTH_MAX} levels"))
+            }
+            Err(EvaluateError::TooLong) => Some("the route key is too long".to_owned()),
+            Err(EvaluateError::TooMuchWork) => None,
         }
-        Some(format!("the route key is `{key:.128}`"))
     }
 
     /// Selects the route with this key, or else `$default`.
