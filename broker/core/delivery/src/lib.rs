@@ -319,6 +319,7 @@ impl<H: Host> Delivery<H> {
         self.partitions.review();
         self.readers.review();
         self.local.review(&self.copies.by_id);
+        self.local.members.drop_idle_indexes(&self.local.slices);
         self.watches.review();
     }
 

@@ -23,6 +23,7 @@ pub(crate) mod fan_out;
 pub(crate) mod feeds;
 pub(crate) mod frame_names;
 pub mod handle;
+mod id_index;
 pub(crate) mod jobs;
 mod keys;
 mod member_set;

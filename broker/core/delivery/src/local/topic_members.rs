@@ -13,6 +13,7 @@
 //!   *visible* members, those that appear in lists of members.
 //! * The member's position in the topic's *history*, if the topic stores its messages. The member
 //!   then *follows* that history.
+//! * The topic's index by ID, while the topic is being listed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use posthorn_cluster::directory::update_batcher::{ChangeNumber, DirectoryChange}
 use posthorn_session::Session;
 use posthorn_session::messages::outgoing::Outgoing;
 use posthorn_session::profile::Profile;
-use posthorn_types::ids::NodeRun;
+use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::group_state::{GroupStatesTooLong, Texts};
 use posthorn_types::message::history::{Gap, HistoryError, Replay};
 use posthorn_types::message::member_view::{Member, MemberEvent};
@@ -34,8 +35,10 @@ use posthorn_types::sync::{Mutex, RwLock};
 use crate::host::{DeliveryEvent, Host};
 use crate::local::feeds::Feeds;
 use crate::local::handle::Handle;
+use crate::local::id_index::IdIndex;
 use crate::local::member_set::MemberSet;
 use crate::local::recent_publishes::RecentPublishes;
+use crate::local::slices::Scanner;
 use crate::rules::HistoryRules;
 use crate::settings::SLICE;
 
@@ -50,6 +53,8 @@ pub struct TopicMembers<H: Host> {
     /// The publishes that have recently arrived, which a new member must skip.
     pub(crate) recent: RecentPublishes,
     shards: [RwLock<Shard<H>>; SHARDS],
+    /// For each shard, the indexes of the topics that are being listed. Lock the shard first.
+    indexes: [Mutex<BTreeMap<Topic, IdIndex<H>>>; SHARDS],
     /// The topics that were not announced yet, each with the run and the change that add it to the
     /// directory. A join that waits for its commit takes all topics up to its own change, and
     /// announces them.
@@ -102,6 +107,7 @@ impl<H: Host> TopicMembers<H> {
             feeds: Feeds::default(),
             recent: RecentPublishes::default(),
             shards,
+            indexes: std::array::from_fn(|_| Mutex::default()),
             unannounced: Mutex::default(),
         }
     }
@@ -206,6 +212,9 @@ impl<H: Host> TopicMembers<H> {
                 None => same_id.topics.push_mut((topic, MemberSet::default())),
             };
         let is_new = connections.insert(handle);
+        if let Some(index) = self.indexes[shard_index(id)].lock().get_mut(&*topic) {
+            index.insert(handle);
+        }
         // In a topic with a history, the member's position already decides which messages it gets.
         if is_new && rule.is_none() {
             self.skip_recent_publishes(handle, id);
@@ -257,6 +266,14 @@ impl<H: Host> TopicMembers<H> {
         }
 
         connections.remove(handle);
+        let mut indexes = self.indexes[shard_index(topic.id())].lock();
+        if connections.len() == 0 {
+            indexes.remove(&topic);
+        } else if let Some(index) = indexes.get_mut(&topic) {
+            index.remove(handle);
+        }
+        drop(indexes);
+
         let (is_visible, has_ended) =
             handle.read(|session| (session.profile.is_visible, session.is_over()));
         if is_visible {
@@ -413,6 +430,34 @@ impl<H: Host> TopicMembers<H> {
         }
     }
 
+    /// Returns the members with the first `count` IDs after `after`, in that order. Returns `None`
+    /// while the topic's index is incomplete. Each such call adds `count` members to it.
+    pub(crate) fn next_by_id(
+        &self,
+        topic: &Topic,
+        after: Option<ConnectionId>,
+        count: usize,
+    ) -> Option<Vec<Arc<Handle<H>>>> {
+        let now = self.host.now();
+        let shard = self.shard(topic.id()).read();
+        let Some(members) = find(&shard, topic) else { return Some(Vec::new()) };
+        let mut indexes = self.indexes[shard_index(topic.id())].lock();
+        let index = indexes.entry(topic.clone()).or_insert_with(|| IdIndex::new(now, members));
+        index.read(now, members, after, count)
+    }
+
+    /// Frees the indexes of the topics that are no longer being listed.
+    pub(crate) fn drop_idle_indexes(&self, scanner: &Arc<Scanner<H>>) {
+        let now = self.host.now();
+        for indexes in &self.indexes {
+            let idle: Vec<_> =
+                indexes.lock().extract_if(.., |_, index| index.is_idle(now)).collect();
+            for (_, index) in idle {
+                scanner.for_each(index.into_remains(), drop);
+            }
+        }
+    }
+
     /// Visits each topic that has members. It releases the shard's lock after every `SLICE` topic
     /// IDs.
     pub(crate) fn for_each_topic(&self, mut visit: impl FnMut(&Topic)) {
@@ -458,10 +503,14 @@ impl<H: Host> TopicMembers<H> {
         self.shards.iter().map(|shard| shard.read().len()).sum()
     }
 
-    fn shard(&self, TopicId(hash): TopicId) -> &RwLock<Shard<H>> {
-        // The directory uses the lowest bits of the hash, so choose the shard by higher ones.
-        &self.shards[(hash >> 32) as usize % SHARDS]
+    fn shard(&self, topic: TopicId) -> &RwLock<Shard<H>> {
+        &self.shards[shard_index(topic)]
     }
+}
+
+fn shard_index(TopicId(hash): TopicId) -> usize {
+    // The directory uses the lowest bits of the hash, so choose the shard by higher ones.
+    (hash >> 32) as usize % SHARDS
 }
 
 /// Describes a connection for the watchers of a topic.

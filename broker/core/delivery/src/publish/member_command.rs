@@ -8,13 +8,15 @@
 //! this node has copies, and how many connections it has taken over so far. After the owners have
 //! responded, the sender asks this node a second time, with that number in `taken_over_after`. The
 //! command then applies only to the members that this node has taken over since.
+//!
+//! A page of a large list looks only at the members of its [`PageWindow`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use posthorn_session::Session;
 use posthorn_session::effects::Effects;
-use posthorn_types::ids::NodeRun;
+use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::outcome::{CommandOutcome, DeliverError, Reached};
 use posthorn_types::sync::Mutex;
@@ -27,6 +29,7 @@ use crate::local::handle::Handle;
 use crate::local::rounds::{RoundRequest, SliceVisitor};
 use crate::peers::request::BroadcastOutcome;
 use crate::publish::census::{self, count_missed};
+use crate::publish::page_window::{self, PageWindow};
 use crate::tally::Tally;
 
 /// A command other than a publish, while it visits the local members of its topic.
@@ -37,6 +40,8 @@ pub(super) struct MemberCommand<H: Host> {
     /// The number of connections that this node had taken over before it looked at any member.
     takeovers: u64,
     request: AudienceRequest,
+    /// For a page of a list that does not look at all members: the last ID that it looks at.
+    end: Option<ConnectionId>,
     found: Mutex<MemberFindings<H>>,
     tally: Tally<Reached>,
 }
@@ -54,44 +59,59 @@ struct MemberFindings<H: Host> {
 }
 
 impl<H: Host> MemberCommand<H> {
-    /// Applies a request to the members of `run`, which is this node's current run (its lifetime in
-    /// the cluster). Calls `then` with the total of their outcomes.
-    pub(super) fn apply(
+    /// Prepares a request for the members of `run`, which is this node's current run (its lifetime
+    /// in the cluster). `then` gets the total of their outcomes.
+    pub(super) fn new(
         local: &Arc<LocalConnections<H>>,
         commands: &Arc<Commands<H>>,
         run: NodeRun,
         takeovers: u64,
         request: AudienceRequest,
         then: BoxThen<BroadcastOutcome>,
-    ) {
-        let topic = request.topic.clone();
-        let tally = Tally::new(Reached::default(), |reached| then(Ok(reached)));
+    ) -> Box<MemberCommand<H>> {
         let found = Mutex::new(MemberFindings {
             reached: Reached::default(),
             pending: Vec::new(),
             unproven: Vec::new(),
             has_copies: false,
         });
-        let command = Box::new(MemberCommand {
+        Box::new(MemberCommand {
             local: local.clone(),
             commands: commands.clone(),
             run,
             takeovers,
             request,
+            end: None,
             found,
-            tally,
-        });
+            tally: Tally::new(Reached::default(), |reached| then(Ok(reached))),
+        })
+    }
 
+    /// Applies the request to all members.
+    pub(super) fn apply(self: Box<Self>) {
+        let local = self.local.clone();
+        let topic = self.request.topic.clone();
         // A small topic is visited at once. Any other is queued for a *round*, which visits a slice
         // of the members at a time, through the two traits below.
         let Some(members) = local.rounds.members_if_few(&topic) else {
-            local.rounds.push(&topic, command);
+            local.rounds.push(&topic, self);
             return;
         };
         for handle in members.iter() {
-            handle.read(|session| command.look_at(handle, session));
+            handle.read(|session| self.look_at(handle, session));
         }
-        RoundRequest::finish(command, Duration::ZERO);
+        RoundRequest::finish(self, Duration::ZERO);
+    }
+
+    /// Lists the members of a page's window.
+    pub(super) fn apply_to_window(mut self: Box<Self>, window: PageWindow<H>) {
+        self.end = window.end;
+        let look_at = |command: &mut Box<Self>, handle: Arc<Handle<H>>| {
+            handle.read(|session| command.look_at(&handle, session));
+        };
+        let finish = |command: Box<Self>| RoundRequest::finish(command, Duration::ZERO);
+        let slices = self.local.slices.clone();
+        slices.fold(window.members.into_iter(), self, look_at, finish);
     }
 
     /// Counts or lists one member, or notes that it needs further work.
@@ -109,15 +129,17 @@ impl<H: Host> MemberCommand<H> {
             *has_copies = true;
         }
         // A second request skips the members that this node already owned at the first one.
+        // But a page with an end needs members, and the sender removes those that it has twice.
         let was_taken_over_after = |takeovers| session.takeover_number() > takeovers;
-        let is_new_to_sender = request.taken_over_after.is_none_or(was_taken_over_after);
+        let must_report =
+            self.end.is_some() || request.taken_over_after.is_none_or(was_taken_over_after);
         // A connection that has moved stays a member here until its old socket is closed. If it has
         // both arrived and left since the first request, the request has missed it.
         if session.has_moved() && request.taken_over_after.is_some_and(was_taken_over_after) {
             count_missed(reached, id);
         }
         let is_elsewhere = session.is_copy() || session.has_moved();
-        if is_elsewhere || !is_new_to_sender || !is_recipient(request, handle, session) {
+        if is_elsewhere || !must_report || !is_recipient(request, handle, session) {
             return;
         }
 
@@ -147,7 +169,14 @@ impl<H: Host> RoundRequest<H> for MemberCommand<H> {
     /// Adds the findings to the response, checks that this node still owns the `unproven` members,
     /// and applies the command to the `pending` ones.
     fn finish(self: Box<Self>, _: Duration) {
-        let MemberCommand { local, commands, run, takeovers, request, found, tally } = *self;
+        let MemberCommand { local, commands, run, takeovers, request, end, found, tally } = *self;
+        let tally = match end {
+            Some(end) => Tally::new(Reached::default(), move |mut reached| {
+                page_window::cut_at(&mut reached, end);
+                tally.add(|sum| *sum = reached);
+            }),
+            None => tally,
+        };
         let MemberFindings { mut reached, pending, unproven, has_copies } = found.into_inner();
         // Let the sender ask a second time, unless this already is the second request.
         if has_copies && request.taken_over_after.is_none() {

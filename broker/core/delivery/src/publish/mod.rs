@@ -51,6 +51,7 @@ mod evicted;
 mod lost_responses;
 mod member_command;
 pub(crate) mod missed_owners;
+mod page_window;
 pub(crate) mod receiver;
 
 use std::borrow::Cow;

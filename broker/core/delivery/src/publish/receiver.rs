@@ -38,6 +38,7 @@ use crate::local::rounds::{RoundRequest, SliceVisitor};
 use crate::peers::request::{Broadcast, BroadcastOutcome};
 use crate::publish::evicted;
 use crate::publish::member_command::MemberCommand;
+use crate::publish::page_window::{PageWindow, WindowScan};
 use crate::standby::copies::Copies;
 use crate::standby::fail_over::may_fail_over;
 use crate::standby::gate::{GateDecision, PublishGate};
@@ -172,7 +173,12 @@ impl<H: Host> BroadcastReceiver<H> {
         if request.taken_over_after.is_none() {
             // This is the sender's first request. Apply it at once: if it waited, a member could
             // move to a node that the sender does not know of.
-            self.apply_to_members(run, request, then);
+            let scan = WindowScan::for_request(&self.local, &request);
+            let command = self.member_command(run, request, then);
+            match scan {
+                Some(scan) => scan.run(Box::new(|window| command.apply_to_window(window))),
+                None => command.apply(),
+            }
             return;
         }
 
@@ -185,9 +191,19 @@ impl<H: Host> BroadcastReceiver<H> {
                 then(Ok(Reached::unknown_node()));
                 return;
             }
-            let members = this.local.members.snapshot(&request.topic).into_iter();
             let copies = this.copies.clone();
-            copies.finish_takeovers(members, move |()| this.apply_to_members(run, request, then));
+            let scan = WindowScan::for_request(&this.local, &request);
+            let topic = request.topic.clone();
+            let command = this.member_command(run, request, then);
+            let Some(scan) = scan else {
+                let members = this.local.members.snapshot(&topic).into_iter();
+                copies.finish_takeovers(members, move |()| command.apply());
+                return;
+            };
+            scan.run(Box::new(move |window: PageWindow<H>| {
+                let members = window.members.clone().into_iter();
+                copies.finish_takeovers(members, move |()| command.apply_to_window(window));
+            }));
         });
     }
 
@@ -296,14 +312,14 @@ impl<H: Host> BroadcastReceiver<H> {
         }
     }
 
-    fn apply_to_members(
+    fn member_command(
         &self,
         run: NodeRun,
         request: AudienceRequest,
         then: BoxThen<BroadcastOutcome>,
-    ) {
+    ) -> Box<MemberCommand<H>> {
         let takeovers = self.copies.takeovers();
-        MemberCommand::apply(&self.local, &self.commands, run, takeovers, request, then);
+        MemberCommand::new(&self.local, &self.commands, run, takeovers, request, then)
     }
 }
 
