@@ -73,9 +73,14 @@ fn is_between_tokens(before: &str, after: &str) -> bool {
 
 /// Reads a whole file, and fails if it has more than `bytes_max` bytes.
 fn read_bytes(file: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let file = File::open(file)?;
+    let size = file.metadata()?.len();
     let mut bytes = Vec::new();
-    File::open(file)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > bytes_max {
+    if size <= bytes_max {
+        // A pipe has no size, and a file may grow.
+        file.take(bytes_max + 1).read_to_end(&mut bytes)?;
+    }
+    if size.max(bytes.len() as u64) > bytes_max {
         let error = format!("the file is larger than {bytes_max} bytes");
         return Err(io::Error::new(ErrorKind::FileTooLarge, error));
     }
@@ -109,6 +114,14 @@ mod tests {
                 assert_eq!(decode(&bytes), ("a: größe\nb: 🎺\n".to_owned(), false), "{bytes:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_file_beyond_the_limit_is_not_read() {
+        // No machine has the memory for this sparse file.
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(1 << 40).unwrap();
+        assert_eq!(read(file.path(), (1 << 40) - 1).unwrap_err().kind(), ErrorKind::FileTooLarge);
     }
 
     #[test]
