@@ -126,6 +126,15 @@ async fn the_held_protocol_version_changes_with_the_image_of_each_pod() {
 }
 
 #[tokio::test]
+async fn an_empty_section_keeps_the_settings_of_the_chart() {
+    let plain = Release::with("replicas=3").await;
+    for section in ["cluster", "fabric", "node"] {
+        let emptied = Release::with(&format!("config.{section}=null")).await;
+        assert_eq!(emptied.config(), plain.config(), "{section}");
+    }
+}
+
+#[tokio::test]
 async fn the_nodes_and_the_validation_get_the_config_maps_of_all_teams() {
     let release = Release::with("apiConfigMaps={chat,shop},config.api_files={own.yaml}").await;
     let folders = ["own.yaml", "/etc/posthorn-apis/chat", "/etc/posthorn-apis/shop"];

@@ -171,7 +171,12 @@ The configuration of every node: the chart's settings, with `config` merged into
     "ca_file" "/etc/posthorn-fabric/ca.pem"
     "cert_file" "/etc/posthorn-fabric/node-{id}.pem"
     "key_file" "/etc/posthorn-fabric/node-{id}.key") }}
-{{- $config := mergeOverwrite $own (include "posthorn.tlsConfig" . | fromYaml) (deepCopy .Values.config) }}
+{{- $given := deepCopy .Values.config }}
+{{- /* A section without settings must not erase those of the chart. */}}
+{{- range $section := keys $own }}
+{{- $_ := set $given $section (get $given $section | default dict) }}
+{{- end }}
+{{- $config := mergeOverwrite $own (include "posthorn.tlsConfig" . | fromYaml) $given }}
 {{- /* `insecure: null` means false. */}}
 {{- range $section := pick $config "api" "edge" }}
 {{- $_ := set $section "insecure" ($section.insecure | default false) }}

@@ -89,7 +89,7 @@ metadata:
   name: {{ $name }}-api
   {{- include "posthorn.metadata" . | nindent 2 }}
 spec:
-  {{- if dig "cluster" "serve_without_quorum" false .Values.config }}
+  {{- if (.Values.config.cluster).serve_without_quorum }}
   # Paused nodes are not ready, but still serve backends.
   publishNotReadyAddresses: true
   {{- end }}
@@ -107,7 +107,7 @@ metadata:
   name: {{ $name }}-api-nodes
   {{- include "posthorn.metadata" . | nindent 2 }}
 spec:
-  {{- if dig "cluster" "serve_without_quorum" false .Values.config }}
+  {{- if (.Values.config.cluster).serve_without_quorum }}
   # Paused nodes are not ready, but still serve backends.
   publishNotReadyAddresses: true
   {{- end }}

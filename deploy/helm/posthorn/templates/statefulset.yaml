@@ -88,7 +88,7 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: [serve, --config, /etc/posthorn/posthorn.yaml]
           env:
-            {{- if not (dig "fabric" "advertise" "" .Values.config) }}
+            {{- if not (.Values.config.fabric).advertise }}
             # Not the pod's name: DNS may still return the cached address of the previous pod.
             - name: POSTHORN_FABRIC__ADVERTISE
               valueFrom:
