@@ -81,6 +81,7 @@ use raft::state_machine::StateMachine;
 use raft::store::LogStore;
 pub use raft::store::StoreError;
 use raft::store::replay::LogReplay;
+pub use raft::types::LogPosition;
 use raft::types::Raft;
 pub use rejections::NOT_A_MEMBER;
 pub use salvage::{SalvageError, SalvagedDirectory, salvage_folder};

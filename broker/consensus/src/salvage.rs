@@ -19,7 +19,7 @@ use crate::migration::WITNESS_FILE;
 use crate::raft::snapshot::{self, SnapshotError};
 use crate::raft::store::replay::LogReplay;
 use crate::raft::store::{LogStore, StoreError};
-use crate::{Consensus, free_bytes};
+use crate::{Consensus, LogPosition, free_bytes};
 
 /// The files and folders that make up a log.
 const LOG_FILES: [&str; 5] = ["log", "log-snapshot", "journal", "sync-marker", WITNESS_FILE];
@@ -30,8 +30,8 @@ const OPENING_BYTES: u64 = 8 * 1024 * 1024;
 pub struct SalvagedDirectory {
     pub directory: Directory,
     pub cluster_id: [u8; 16],
-    /// The index of the last entry that `directory` includes.
-    pub log_index: u64,
+    /// The last entry that `directory` includes.
+    pub position: LogPosition,
 }
 
 /// Why the folder of a node cannot be read.
@@ -69,8 +69,8 @@ impl Consensus {
         let log = self.log_replay.clone();
         let cluster_id = self.cluster_id().unwrap_or_default();
         let replay = move || {
-            let log_index = log.apply_after(applied, &mut directory)?;
-            Ok(SalvagedDirectory { directory, cluster_id, log_index })
+            let position = log.apply_after(applied, &mut directory)?;
+            Ok(SalvagedDirectory { directory, cluster_id, position })
         };
         tokio::task::spawn_blocking(replay).await?
     }
@@ -95,8 +95,8 @@ pub fn salvage_folder(
         Some((meta, directory)) => (meta.last_log_id, directory),
         None => (None, Directory::default()),
     };
-    let log_index = LogReplay::new(&store).apply_after(applied, &mut directory)?;
-    Ok(SalvagedDirectory { directory, cluster_id, log_index })
+    let position = LogReplay::new(&store).apply_after(applied, &mut directory)?;
+    Ok(SalvagedDirectory { directory, cluster_id, position })
 }
 
 /// Keeps nodes out of the folder while the returned file is open. A copy of a folder may lack the

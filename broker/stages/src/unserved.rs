@@ -71,6 +71,9 @@ impl Stages {
         if self.deployed.missing.contains(api) {
             return Some("the API has a grant, but no deployment");
         }
+        if target.is_none() && self.deployed.slots_of(api).any(|slot| slot.stored.is_restoring) {
+            return Some("the restore of the API has not finished");
+        }
         // A deployment or a restore of the default API may be under way.
         let awaits_stage = is_short
             && self.addresses.is_deployed(api)

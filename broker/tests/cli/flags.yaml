@@ -34,7 +34,8 @@ values:
   deploy file: "{root}/docs/examples/greeting.yaml"
   stages: prod
   stage_path: greeting/prod
-  apis restore file: "{root}/broker/tests/cli/export.json"
+  apis restore files: "{root}/broker/tests/cli/export.json"
+  apis restore api_id: shop
 
 # The arguments that a command gets beside its required ones. `dev` ends because a port is in use.
 also:

@@ -6,6 +6,8 @@
 
 mod records;
 
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
@@ -67,6 +69,23 @@ pub struct ExportedStage<D = Value> {
     pub document: D,
 }
 
+/// The part of an export's file that says whether another export can replace it.
+#[derive(Deserialize)]
+struct Outline {
+    revision: String,
+    origin: Option<ExportOrigin>,
+    stages: BTreeSet<OutlinedStage>,
+    /// The stages that have bans.
+    #[serde(default)]
+    bans: BTreeSet<OutlinedStage>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+struct OutlinedStage {
+    api_id: String,
+    stage: String,
+}
+
 impl Export {
     pub const FORMAT: u32 = 1;
     /// The size limit for reading an export.
@@ -94,39 +113,10 @@ impl Export {
         Ok(export)
     }
 
-    /// Renames `file` if it is an export that one of this cluster and log index cannot replace: a
-    /// newer one, or one of another cluster or generation. After a loss of data, that may be the
-    /// only backup. Returns the file's new name. Blocks.
-    pub fn set_aside(file: &Path, cluster_id: &str, log_index: u64) -> io::Result<Option<PathBuf>> {
-        let Some((old_id, old_index)) = Export::position_of(file) else { return Ok(None) };
-        if old_id == cluster_id && old_index <= log_index {
-            return Ok(None);
-        }
-        let kept = file.with_added_extension(format!("{old_id}-{old_index}"));
-        fs::rename(file, &kept)?;
-        Ok(Some(kept))
-    }
-
     /// Returns the ID of the cluster that a file is an export of, or `None` if it is not an export.
     /// Blocks.
     pub fn cluster_id_in(file: &Path) -> Option<String> {
-        Export::position_of(file).map(|(cluster_id, _)| cluster_id)
-    }
-
-    /// Returns the cluster's ID and the log index of an export, without loading the file into
-    /// memory. The index is 0 for an export without `origin`.
-    fn position_of(file: &Path) -> Option<(String, u64)> {
-        #[derive(Deserialize)]
-        struct Head {
-            revision: String,
-            origin: Option<ExportOrigin>,
-        }
-        let head: Head = serde_json::from_reader(BufReader::new(File::open(file).ok()?)).ok()?;
-        let (id, _) = head.revision.split_once('-')?;
-        if id.len() != 32 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return None;
-        }
-        Some((id.to_owned(), head.origin.map_or(0, |origin| origin.log_index)))
+        Outline::read(file).map(|outline| cluster_id_of(&outline.revision).to_owned())
     }
 
     /// Checks each stage, without the limits that an operator sets for deployments, and without
@@ -199,18 +189,59 @@ impl<D> Export<D> {
         let ExportOrigin { cluster_name, generation, log_index, .. } = origin;
         let cell = if origin.cell == 0 { String::new() } else { format!(", cell {}", origin.cell) };
         let time = IsoTime(origin.taken_at_ms.min(LAST_MS));
+        let term = origin.log_term.map(|term| format!("term {term}, ")).unwrap_or_default();
         let deployments = self.apis.iter().map(|api| api.deployments.len()).sum();
         format!(
-            "cluster {cluster_name}{cell}, generation {generation}, log index {log_index}, at \
-             {time}: {stages}, {}, {} (revision {revision})",
+            "cluster {cluster_name}{cell}, generation {generation}, {term}log index {log_index}, \
+             at {time}: {stages}, {}, {} (revision {revision})",
             plural(deployments, "deployment"),
             plural(self.bans.len(), "ban"),
         )
     }
 
-    /// Returns the index of the last log entry that the export includes, or 0 if it is unknown.
-    pub fn log_index(&self) -> u64 {
-        self.origin.as_ref().map_or(0, |origin| origin.log_index)
+    /// Drops the stages, deployments and bans of all other APIs.
+    pub fn retain_api(&mut self, api_id: &str) {
+        self.stages.retain(|stage| stage.api_id == api_id);
+        self.apis.retain(|api| api.api_id == api_id);
+        self.bans.retain(|ban| ban.api_id == api_id);
+    }
+
+    /// Compares the age of two exports. The newer one is greater.
+    ///
+    /// Clocks decide only between the clusters of one generation, which follow each other after a
+    /// loss of all disks.
+    pub fn compare_age(&self, other: &Export<D>) -> Ordering {
+        if self.cluster_id() == other.cluster_id() {
+            let by_log = self.compare_with_log(other.origin.as_ref());
+            return by_log.unwrap_or_else(|| self.change_count().cmp(&other.change_count()));
+        }
+        let moment = |export: &Export<D>| {
+            export.origin.as_ref().map(|origin| (origin.generation, origin.taken_at_ms))
+        };
+        moment(self).cmp(&moment(other))
+    }
+
+    /// Renames `file` if it is an export that this one cannot replace: a newer one, one with a part
+    /// that this one has left out, or one of another cluster or generation. It may be the only
+    /// backup. Returns the file's new name. Blocks.
+    pub fn set_aside(&self, file: &Path) -> io::Result<Option<PathBuf>> {
+        let Some(old) = Outline::read(file) else { return Ok(None) };
+        let old_id = cluster_id_of(&old.revision);
+        let is_older = self.compare_with_log(old.origin.as_ref()) == Some(Ordering::Less);
+        if old_id == self.cluster_id() && !is_older && !self.omits_part_of(&old) {
+            return Ok(None);
+        }
+
+        let old_index = old.origin.as_ref().map_or(0, |origin| origin.log_index);
+        let mut kept = file.with_added_extension(format!("{old_id}-{old_index}"));
+        // Exports with different parts can have the same index.
+        let mut count = 1;
+        while kept.try_exists()? {
+            count += 1;
+            kept = file.with_added_extension(format!("{old_id}-{old_index}-{count}"));
+        }
+        fs::rename(file, &kept)?;
+        Ok(Some(kept))
     }
 
     /// Returns the generation of the exported cluster, or 0 if it is unknown.
@@ -225,7 +256,28 @@ impl<D> Export<D> {
 
     /// Returns the ID of the exported cluster. Each generation of a cluster has another ID.
     pub fn cluster_id(&self) -> &str {
-        self.revision.split_once('-').map_or("", |(cluster_id, _)| cluster_id)
+        cluster_id_of(&self.revision)
+    }
+
+    /// Returns `None` if the position of either export in the log is unknown.
+    fn compare_with_log(&self, other: Option<&ExportOrigin>) -> Option<Ordering> {
+        Some(self.origin.as_ref()?.compare_logs(other?))
+    }
+
+    /// Returns the number of changes to the cluster's deployments.
+    fn change_count(&self) -> Option<u64> {
+        self.revision.split_once('-')?.1.parse().ok()
+    }
+
+    /// Whether this export is incomplete, and lacks a stage of `old` or all bans of a stage.
+    fn omits_part_of(&self, old: &Outline) -> bool {
+        if self.omissions.is_empty() {
+            return false;
+        }
+        let stages: BTreeSet<_> = self.stages.iter().map(|own| (&own.api_id, &own.stage)).collect();
+        let bans: BTreeSet<_> = self.bans.iter().map(|own| (&own.api_id, &own.stage)).collect();
+        old.stages.iter().any(|old| !stages.contains(&(&old.api_id, &old.stage)))
+            || old.bans.iter().any(|old| !bans.contains(&(&old.api_id, &old.stage)))
     }
 }
 
@@ -234,4 +286,20 @@ impl<D: Serialize> Export<D> {
     pub fn save(&self, file: &Path) -> io::Result<()> {
         fallback::replace_json_file(file, self)
     }
+}
+
+impl Outline {
+    /// Returns `None` if the file is not an export. Does not load the file into memory. Blocks.
+    fn read(file: &Path) -> Option<Outline> {
+        let reader = BufReader::new(File::open(file).ok()?);
+        let outline: Outline = serde_json::from_reader(reader).ok()?;
+        // The ID becomes part of a file's name.
+        let id = cluster_id_of(&outline.revision);
+        let is_id = id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_id.then_some(outline)
+    }
+}
+
+fn cluster_id_of(revision: &str) -> &str {
+    revision.split_once('-').map_or("", |(cluster_id, _)| cluster_id)
 }

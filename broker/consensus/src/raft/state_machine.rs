@@ -24,7 +24,9 @@ use posthorn_types::sync::RwLock;
 use tokio::sync::watch;
 
 use super::snapshot::{SnapshotError, SnapshotFile, Snapshots};
-use super::types::{LogId, RaftEntry, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use super::types::{
+    LogId, LogPosition, RaftEntry, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+};
 
 /// The most commands that are applied under one write lock.
 const COMMANDS_MAX: usize = 256;
@@ -48,6 +50,7 @@ struct ReplicaState {
     digests: watch::Sender<ReplicaDigests>,
     /// The index of the last applied entry.
     applied: watch::Sender<Option<u64>>,
+    applied_position: Mutex<LogPosition>,
     epoch: watch::Sender<u64>,
     version: watch::Sender<u32>,
     /// The revision of the deployed APIs in the directory. It grows with each change of them.
@@ -84,6 +87,7 @@ impl Replica {
             digests: watch::Sender::new(recorder.digests()),
             recorder: Mutex::new(recorder),
             applied: watch::Sender::new(None),
+            applied_position: Mutex::default(),
             epoch,
             version,
             deployed: watch::Sender::new(0),
@@ -104,6 +108,11 @@ impl Replica {
     /// Returns the index of the last applied entry. `None` before the first.
     pub fn applied_index(&self) -> Option<u64> {
         *self.shared.applied.borrow()
+    }
+
+    /// Returns the position of the last applied entry.
+    pub fn applied_position(&self) -> LogPosition {
+        *self.shared.applied_position.lock()
     }
 
     /// Returns a watch of [`Replica::applied_index`].
@@ -203,6 +212,7 @@ impl Replica {
     /// Updates the watches, after entries or a snapshot were applied.
     fn on_applied(&self, applied: Option<LogId>) {
         let (epoch, version) = self.read(|directory| (directory.epoch(), directory.version()));
+        *self.shared.applied_position.lock() = applied.into();
         self.shared.applied.send_replace(applied.map(|applied| applied.index));
         send_if_changed(&self.shared.epoch, epoch);
         send_if_changed(&self.shared.version, version);

@@ -59,6 +59,23 @@ impl ClusterId {
     pub const BYTES: usize = 16;
 }
 
+/// The end of a log. Raft compares two logs by these fields, in their order: a deposed leader can
+/// have a higher index than its successor, and still lack committed entries.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LogPosition {
+    pub term: u64,
+    /// The leader that has written the entry. In openraft, a term can have several in succession.
+    pub leader: RaftId,
+    pub index: u64,
+}
+
+impl From<Option<LogId>> for LogPosition {
+    fn from(last: Option<LogId>) -> LogPosition {
+        let Some(LogId { leader_id, index }) = last else { return LogPosition::default() };
+        LogPosition { term: leader_id.term, leader: leader_id.node_id, index }
+    }
+}
+
 /// A member of the raft group: the node that holds the log, and its address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftMember {

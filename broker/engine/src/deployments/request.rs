@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use posthorn_cluster::deployments::restore::StageRestore;
+use posthorn_cluster::deployments::restore::{PLACEHOLDER_STAGE, StageRestore};
 use posthorn_cluster::deployments::{Deploy, DeployRejection, Deployments, StoredDocument};
 use posthorn_config::Config;
 use posthorn_config::deployed::deployed_names::FileConflict;
@@ -131,13 +131,15 @@ impl DeployRequest {
 
         let current_stages =
             deployments.apis.get(id).into_iter().flat_map(|api| api.current_deployments());
+        // The placeholder counts, because no stage has the short URL of the hub beside it.
         let before: BTreeMap<_, _> = current_stages
-            .filter(|(_, stage, _)| !stage.is_restoring)
+            .filter(|(name, stage, _)| !stage.is_restoring || ***name == *PLACEHOLDER_STAGE)
             .filter_map(|(name, _, deployment)| stage_definition(name, &deployment.document))
             .collect();
         let mut after = before.clone();
         after.extend(self.deploy.stages.iter().filter_map(|name| stage_definition(name, new)));
         let mut review = Review::of(id, &before, &after);
+        after.remove(PLACEHOLDER_STAGE);
 
         if self.reclaims_id() && config.has_file_for(id) {
             review.warnings.push(format!(

@@ -54,9 +54,8 @@ impl DeployOperation<'_> {
     ) -> Result<Deployed, DeployError> {
         let mut restore = restore.clone();
         let deployments = self.deployer.read().await?;
-        if self.deployer.consensus.replica().read(Directory::version) < VERSION_7 {
-            restore.precedence = None;
-        }
+        let version = self.deployer.consensus.replica().read(Directory::version);
+        let lost_precedence = restore.precedence.take_if(|_| version < VERSION_7);
         // The steps check that nobody else has deployed to the stage. The API's revision cannot
         // show that, because an earlier attempt of this call may have changed it.
         let mut request =
@@ -74,6 +73,13 @@ impl DeployOperation<'_> {
         // Check this only before the replay. The replay takes the ID, and the nodes then reject
         // their files at different times.
         preview.review.needs_force.extend(request.check_unreviewed_files(&self.nodes_with_file));
+        if lost_precedence.is_some_and(|precedence| !precedence.is_behind_file) {
+            preview.review.needs_force.push(format!(
+                "`{}` loses its precedence over files at protocol version {version}: to keep it, \
+                 remove `cluster.protocol_version_max`, and restart the nodes",
+                request.api
+            ));
+        }
 
         let api = deployments.apis.get(&request.api).map(Arc::as_ref);
         if !restore.past.fits_into(api) {

@@ -28,10 +28,10 @@ pub(in crate::cli) enum ApisCommand {
     /// Print the API file that a stage serves. Needs the permission `API/*/deploy`.
     Get(GetArguments),
     /// Back up the APIs that you may deploy, with their earlier deployments, and the bans that you
-    /// may list. Fails if there is nothing to back up.
+    /// may list. Fails if no stage is deployed.
     Export(ExportArguments),
-    /// Restore the bans and the stages of an export that the cluster lacks. Existing stages do not
-    /// change, so the command is safe to retry.
+    /// Restore the bans and the stages of an export that the cluster lacks. A stage that is in
+    /// service keeps its deployment and its URLs, so the command is safe to retry.
     ///
     /// Needs the permission `API/*/deploy`. Bans, earlier deployments and the precedence over files
     /// also need `admin`. Waits for a cluster that is still forming.
@@ -134,15 +134,15 @@ pub(in crate::cli) struct GetArguments {
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct ExportArguments {
-    /// Write or replace this file, with mode 0600. A newer export, or one of another cluster or
-    /// generation, is renamed first. The default is standard output.
+    /// Write or replace this file, with mode 0600. A newer or more complete export, or one of
+    /// another cluster or generation, is renamed first. The default is standard output.
     #[arg(long, value_name = "FILE")]
     pub(super) output: Option<PathBuf>,
     /// Print the export in one line. With --output, print JSON: `file`, `stages`, `revision`,
-    /// `bans`.
+    /// `bans`, `omissions`.
     #[arg(long)]
     pub(super) json: bool,
-    /// Succeed also if there are only bans to export, as in a cluster whose APIs are all in files.
+    /// Succeed also if no stage is deployed, as in a cluster whose APIs are all in files.
     #[arg(long)]
     pub(super) allow_no_stages: bool,
     /// Let the node respond from its own data, without a quorum. It may lack changes that other
@@ -153,7 +153,7 @@ pub(in crate::cli) struct ExportArguments {
     /// change.
     #[arg(long, value_name = "DIR", conflicts_with = "stale")]
     pub(super) data_dir: Option<PathBuf>,
-    /// The generation to read with --data-dir. The default is the latest one in the directory.
+    /// The generation to read with --data-dir. The default is the latest one that has formed.
     #[arg(long, value_name = "NUMBER", requires = "data_dir")]
     pub(super) generation: Option<u32>,
     #[command(flatten)]
@@ -163,9 +163,13 @@ pub(in crate::cli) struct ExportArguments {
 #[derive(clap::Args)]
 pub(in crate::cli) struct RestoreArguments {
     /// The output of `posthorn apis export`, or a node's `deployments.json`. With a node's
-    /// `data_dir`, the command reads the latest generation that has another cluster's data.
-    #[arg(value_name = "FILE")]
-    pub(super) file: PathBuf,
+    /// `data_dir`, the command reads the latest generation that has another cluster's data. Of
+    /// several files or directories, it restores the newest.
+    #[arg(value_name = "FILE", required = true)]
+    pub(super) files: Vec<PathBuf>,
+    /// Restore only this API, from the newest export that has it.
+    #[arg(long, value_name = "ID")]
+    pub(super) api_id: Option<String>,
     #[command(flatten)]
     pub(super) change: ChangeArguments,
     #[command(flatten)]

@@ -41,8 +41,10 @@ pub(super) async fn export(arguments: &ExportArguments) -> Result<(), Exit> {
     let stages = export.stages.len() as u64;
     let bans = export.bans.len() as u64;
     if arguments.json {
-        let revision = &export.revision;
-        report_json(&json!({ "file": name, "stages": stages, "revision": revision, "bans": bans }));
+        report_json(&json!({
+            "file": name, "stages": stages, "revision": export.revision, "bans": bans,
+            "omissions": export.omissions,
+        }));
     } else if bans == 0 {
         report(&format!("exported {} to {name}", plural(stages, "stage")));
     } else {
@@ -77,12 +79,16 @@ async fn fetch(arguments: &ExportArguments) -> Result<Export, Exit> {
 
     // Scripts rely on this failure to keep their backup after the cluster has lost its data, or
     // after their token has lost the permission `deploy`.
-    let may_lack_stages = arguments.allow_no_stages || arguments.stale;
-    if export.is_empty() || (export.stages.is_empty() && !may_lack_stages) {
-        let hint = if export.bans.is_empty() {
-            "an export has the deployed APIs for which you have the permission `API/*/deploy`"
+    let is_worth_keeping = if export.bans.is_empty() {
+        arguments.allow_no_stages && export.omissions.is_empty()
+    } else {
+        arguments.allow_no_stages || arguments.stale
+    };
+    if export.stages.is_empty() && !is_worth_keeping {
+        let hint = if export.bans.is_empty() && !export.omissions.is_empty() {
+            "use a token with the permissions that the warnings name"
         } else {
-            "if the cluster has no deployed API, add --allow-no-stages to export its bans"
+            "if all your APIs are in files, add --allow-no-stages"
         };
         return Err(fail(Exit::Failed, "there is no stage to export", Some(hint)));
     }

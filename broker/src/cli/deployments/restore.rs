@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use posthorn_config::deployed::Export;
 use posthorn_proto::v1::ListDeploymentsResponse;
 
+use self::source::Sources;
 use self::stages::StageRestorer;
 use super::arguments::{ChangeArguments, RestoreArguments};
 use super::service::DeploymentClient;
@@ -24,25 +25,26 @@ use crate::cli::print::{self, plural};
 /// Adds the bans and the stages of an export that the cluster lacks. Continues after one has
 /// failed, unless the cluster is unavailable or the outcome is unknown.
 pub(super) async fn restore(arguments: &RestoreArguments) -> Result<(), Exit> {
-    let RestoreArguments { file, change, call } = arguments;
-    // Read a file first, so that a mistake is reported without waiting for the cluster.
-    let from_file = if file.is_dir() { None } else { Some(source::read_file(arguments)?) };
+    let RestoreArguments { change, call, .. } = arguments;
+    // Read the files first, so that a mistake is reported without waiting for the cluster.
+    let sources = Sources::read_files(arguments)?;
     let mut service = DeploymentClient::connect_once_listening(call).await?;
     // A wrong token fails here, instead of once for each stage.
     let cluster = service.list_all().await?;
-    let mut export = match from_file {
-        Some(export) => export,
-        None => source::read_latest_generation(file, &cluster).await?,
-    };
+    let (path, mut export) = sources.choose(&cluster).await?;
 
-    report_progress(change, &format!("restoring the export of {}", export.describe()));
+    let source_name = path.display();
+    report_progress(change, &format!("restoring {source_name}, of {}", export.describe()));
     source::warn_of_origin(&export, &cluster);
     source::warn_of_other_cell(&export, &service).await;
     if export.is_empty() {
-        warn(&format!("{} has no stage to restore", file.display()));
+        warn(&format!("{source_name} has no stage to restore"));
     }
     let mut apis_without_bans = BTreeSet::new();
     if is_complete(&cluster) {
+        if !change.force {
+            bans::leave_out_lifted(&mut export, &cluster, change);
+        }
         apis_without_bans = bans::restore(&mut service, change, &export.bans).await?;
     } else {
         warn_of_omissions(&export);
@@ -52,28 +54,13 @@ pub(super) async fn restore(arguments: &RestoreArguments) -> Result<(), Exit> {
 
     // Restore in the old order, so that any new deployment numbers keep it.
     export.stages.sort_by_key(|stage| stage.deployment);
-    // A stage that could take the short URL of a hub must wait for the owner of that URL.
-    let mut stages: Vec<_> = export.stages.iter().collect();
-    stages.sort_by_cached_key(|stage| export.short_hub_at_risk(stage).is_some());
     let mut restorer = StageRestorer::new(service, change, &export, &cluster);
-    for stage in stages {
+    for stage in restorer.stages_in_order() {
         let path = format!("{}/{}", stage.api_id, stage.stage);
         if apis_without_bans.contains(&stage.api_id) && !change.force {
             warn(&format!(
                 "{path} is skipped, because it might admit banned clients: add --force to restore \
                  it without the rejected bans"
-            ));
-            failed.push(path);
-            continue;
-        }
-        let is_restored = |owner| !failed.contains(&format!("{}/{owner}", stage.api_id));
-        if let Some(owner) = export.short_hub_at_risk(stage)
-            && !is_restored(owner)
-            && !change.force
-        {
-            warn(&format!(
-                "{path} is skipped, because it might get the hub clients of the stage `{owner}`: \
-                 restore that stage first, or add --force"
             ));
             failed.push(path);
             continue;

@@ -65,7 +65,11 @@ async fn all_sources_have_the_last_acknowledged_changes() {
     assert!(before.keys().any(|file| file.extension().is_some_and(|end| end == "snapshot")));
     assert_eq!(contents(export(&team, &from_disk).await), complete);
     assert!(files_in(&data_dir) == before, "the data directory has changed");
+    // No cluster has formed in the next generation.
+    fs::create_dir(data_dir.join("generation-1")).unwrap();
+    assert_eq!(contents(export(&team, &from_disk).await), complete);
     team.fail(&format!("apis export {from_disk} --generation 1"), 1, "no data of a cluster").await;
+    fs::remove_dir(data_dir.join("generation-1")).unwrap();
 
     // The restarted survivor never hears from a leader what is committed.
     cluster.spawn(0).await;
@@ -102,6 +106,34 @@ async fn an_export_has_only_what_its_caller_may_read_and_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_incomplete_export_overwrites_nothing_that_it_has_left_out() {
+    let cluster = Cluster::of(1).steady().settings(settings()).start().await;
+    let team = Team::at(&cluster);
+    let shop = "  shop:\n    stages: { prod: {} }\n";
+    team.write("api.yaml", &(chat("one") + shop));
+    team.succeed("deploy api.yaml --stage prod").await;
+    team.succeed(&format!("{BLOCK} --user ann")).await;
+    team.succeed("apis export --output backup.json").await;
+    let file = team.folder.path().join("backup.json");
+
+    // The first token loses the bans, and the second `chat`. A repetition loses nothing.
+    let mut expected = vec![read(&file)];
+    for token in ["pipeline", "shop", "shop"] {
+        let command = ["apis", "export", "--json", "--output", file.to_str().unwrap()];
+        let ended = run(&team.api, token, &command).await;
+        assert_eq!(ended.code, 0, "{ended:?}");
+        assert!(ended.stdout.parse::<Value>().unwrap()["omissions"][0].is_string(), "{ended:?}");
+        expected.push(read(&file));
+    }
+    expected.remove(2);
+    let mut files = files_in(team.folder.path());
+    files.remove(&team.folder.path().join("api.yaml"));
+    let found: Vec<_> = files.keys().map(|file| read(file)).collect();
+    assert_eq!(found.len(), expected.len(), "{:?}", files.keys());
+    assert!(expected.iter().all(|export| found.contains(export)), "{:?}", files.keys());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_backup_of_a_lost_cluster_is_kept_beside_that_of_its_successor() {
     let start = || Cluster::of(1).steady().settings(settings()).start();
     let (lost, successor) = tokio::join!(start(), start());
@@ -112,8 +144,10 @@ async fn the_backup_of_a_lost_cluster_is_kept_beside_that_of_its_successor() {
     let file = team.folder.path().join("backup.json");
     let backup = read(&file);
 
-    // The successor has only a ban, for an API from its files.
+    // The successor has nothing at first, and then only a ban, for an API from its files.
     team.api = successor.node(0).at("api").to_string();
+    team.fail("apis export", 1, "add --allow-no-stages").await;
+    team.succeed("apis export --allow-no-stages --output backup.json").await;
     team.succeed("bans block --api-id dev --stage dev --user ann").await;
     team.fail("apis export", 1, "add --allow-no-stages").await;
     for _ in 0..2 {
@@ -125,7 +159,7 @@ async fn the_backup_of_a_lost_cluster_is_kept_beside_that_of_its_successor() {
     assert_eq!(fs::read_dir(&team.folder).unwrap().count(), 3);
 
     let checked = team.run(&format!("check {kept}")).await.stdout;
-    assert!(checked.contains(", generation 0, log index "), "{checked}");
+    assert!(checked.contains(", generation 0, term "), "{checked}");
     assert!(checked.contains("Z: 1 stage, 1 deployment, 0 bans"), "{checked}");
 }
 
@@ -136,10 +170,15 @@ async fn neither_an_older_export_nor_a_new_cluster_overwrites_a_backup() {
     team.write("api.yaml", &chat("one"));
     team.succeed("deploy api.yaml --stage prod").await;
     let mut backup = export(&team, "").await;
-    backup["origin"]["log_index"] = json!(1_000_000);
-    team.write("backup.json", &backup.to_string());
-    team.succeed("apis export --output backup.json").await;
-    assert_eq!(read(&team.folder.path().join(kept_name("backup.json", &backup))), backup);
+    // A later term makes an export newer, even with a lower index.
+    let term = backup["origin"]["log_term"].as_u64().unwrap();
+    for (term, index) in [(term, 1_000_000), (term + 1, 1)] {
+        backup["origin"]["log_term"] = json!(term);
+        backup["origin"]["log_index"] = json!(index);
+        team.write("backup.json", &backup.to_string());
+        team.succeed("apis export --output backup.json").await;
+        assert_eq!(read(&team.folder.path().join(kept_name("backup.json", &backup))), backup);
+    }
 
     // The operator empties the data directory, and puts the backup there.
     cluster.take(0).kill().await;
@@ -221,6 +260,8 @@ fn contents(mut export: Value) -> Value {
     for field in ["taken_at_ms", "log_index"] {
         assert!(export["origin"][field].take().as_u64() > Some(0), "{field}");
     }
+    assert!(export["origin"]["log_term"].take().is_u64());
+    assert!(export["origin"]["log_leader"].take().is_string());
     export
 }
 

@@ -9,8 +9,9 @@ use posthorn_chaos::cells::TOKEN;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::commands::CommandOutput;
 use posthorn_chaos::deployments::{
-    DEPLOYER, Deployer, ask, document, granting, rejected, saying, stored,
+    DEPLOYER, Deployer, ask, connect, document, granting, rejected, saying, stored,
 };
+use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
 use posthorn_chaos::management::ManagementClient;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::within;
@@ -62,23 +63,148 @@ async fn bans_histories_and_numbers_come_back_and_a_repetition_changes_nothing()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stage_is_not_restored_without_the_stage_whose_hub_it_would_replace() {
+async fn no_stage_gets_the_short_url_of_a_hub_because_another_is_not_back_yet() {
+    // A stage named `hub` has the short URL. Beside `prod`, no stage has it.
+    for (other, status) in [("hub", 101), ("prod", 403)] {
+        let mut cluster = start_with_hub_key().await;
+        deploy_hubs(&cluster, &["dev", other]).await;
+        succeed(&cluster, "apis export --output all.json").await;
+        let mut export = read_export(&cluster, "all.json");
+        assert_eq!(export["stages"][1]["stage"], other);
+        export["stages"][1]["document"]["apis"]["chat"]["rotes"] = 1.into();
+        fs::write(cluster.folder().join("bad.json"), export.to_string()).unwrap();
+
+        lose_disk(&mut cluster).await;
+        let by_team = run(&cluster, DEPLOYER, "apis restore bad.json").await;
+        assert!(by_team.stderr.contains("NEEDS_FORCE: chat/dev is skipped"), "{by_team:?}");
+        for _ in 0..2 {
+            let ended = run(&cluster, OPERATOR, "apis restore bad.json").await;
+            assert!(ended.stderr.contains(&format!("not restored: chat/{other}\n")), "{ended:?}");
+            assert_eq!(hub_status(&cluster, "chat.dev").await, 101);
+            assert_eq!(hub_status(&cluster, "chat").await, 503);
+        }
+
+        succeed(&cluster, "apis restore all.json").await;
+        assert_eq!(hub_status(&cluster, "chat").await, status);
+        assert_eq!(Deployer::at(&cluster, 0).await.api("chat").await.stages.len(), 2);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_takes_no_short_url_and_brings_back_no_ban_in_service_without_force() {
+    let cluster = start_with_hub_key().await;
+    deploy_hubs(&cluster, &["dev", "prod"]).await;
+    Deployer::at(&cluster, 0).await.deploy("news", &saying("news")).await;
+    for command in [
+        "bans block --api-id chat --stage prod --user eve",
+        "apis export --output all.json",
+        "bans lift --api-id chat --stage prod --user eve",
+        "apis remove chat/dev",
+        "apis remove news/prod",
+    ] {
+        succeed(&cluster, command).await;
+    }
+
+    for command in ["apis restore all.json --dry-run", "apis restore all.json"] {
+        let ended = run(&cluster, OPERATOR, command).await;
+        assert!(ended.code == 1 && ended.stderr.contains("NEEDS_FORCE"), "{ended:?}");
+        assert_eq!(hub_status(&cluster, "chat").await, 101);
+    }
+    assert_eq!(ask(&cluster, 0, "/news/prod").await, "news");
+    assert!(!has_ban(&cluster, "eve").await);
+
+    succeed(&cluster, "apis restore all.json --force").await;
+    assert_eq!(hub_status(&cluster, "chat").await, 403);
+    assert!(has_ban(&cluster, "eve").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_api_is_restored_alone_from_the_newest_export_that_has_it() {
     let mut cluster = start().await;
     let deployer = Deployer::at(&cluster, 0).await;
-    deployer.send(to_stage("dev", "one")).await.unwrap();
-    deployer.send(DeployRequest { force: true, ..to_stage("hub", "two") }).await.unwrap();
-    succeed(&cluster, "apis export --output all.json").await;
-    let text = fs::read(cluster.folder().join("all.json")).unwrap();
-    let mut export: Value = serde_json::from_slice(&text).unwrap();
-    assert_eq!(export["stages"][1]["stage"], "hub");
-    export["stages"][1]["document"]["apis"]["chat"]["rotes"] = 1.into();
-    fs::write(cluster.folder().join("bad.json"), export.to_string()).unwrap();
+    deployer.deploy("chat", &saying("chat")).await;
+    succeed(&cluster, "bans block --api-id chat --stage prod --user eve").await;
+    succeed(&cluster, "bans block --api-id news --stage prod --user ann").await;
+    for word in ["one", "two"] {
+        deployer.deploy("news", &saying(word)).await;
+        succeed(&cluster, &format!("apis export --output {word}.json")).await;
+    }
+    succeed(&cluster, "apis remove news/prod").await;
+    succeed(&cluster, "apis export --output three.json").await;
 
     lose_disk(&mut cluster).await;
-    let ended = run(&cluster, OPERATOR, "apis restore bad.json").await;
-    assert!(ended.stderr.contains("not restored: chat/hub, chat/dev\n"), "{ended:?}");
-    succeed(&cluster, "apis restore all.json").await;
-    assert_eq!(ask(&cluster, 0, "/chat/dev").await, "one");
+    let mistyped = run(&cluster, OPERATOR, "apis restore two.json --api-id nwes").await;
+    assert!(mistyped.code == 2 && mistyped.stderr.contains("--api-id"), "{mistyped:?}");
+    let restored =
+        succeed(&cluster, "apis restore three.json two.json one.json --api-id news").await;
+    assert!(restored.stdout.contains("\n1 ban in effect\n"), "{restored:?}");
+    assert_eq!(ask(&cluster, 0, "/news/prod").await, "two");
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "503");
+    assert!(has_ban(&cluster, "ann").await && !has_ban(&cluster, "eve").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_newest_of_several_exports_and_disks_is_chosen_by_its_term_first() {
+    let mut cluster = start().await;
+    Deployer::at(&cluster, 0).await.deploy("chat", &saying("old")).await;
+    succeed(&cluster, "apis export --output old.json").await;
+    Deployer::at(&cluster, 0).await.deploy("chat", &saying("new")).await;
+    succeed(&cluster, "apis export --output new.json").await;
+    cluster.take(0).kill().await;
+    fs::rename(cluster.data_dir(0), cluster.folder().join("disk")).unwrap();
+    fs::create_dir(cluster.folder().join("empty")).unwrap();
+    cluster.bring_up([0]).await;
+    succeed(&cluster, "apis export --allow-no-stages --output after.json").await;
+
+    // A deposed leader has added entries that were never committed.
+    let old = read_export(&cluster, "old.json");
+    let earlier_term = old["origin"]["log_term"].as_u64().unwrap() - 1;
+    for (file, origin) in [
+        ("deposed.json", json!({ "log_term": earlier_term, "log_index": 1_000_000 })),
+        ("rival.json", json!({ "log_leader": "0000000000000000", "log_index": 1_000_000 })),
+        ("no-term.json", json!({ "log_term": null })),
+        ("other.json", json!({ "cluster_name": "other" })),
+    ] {
+        let mut export = old.clone();
+        for (key, value) in origin.as_object().unwrap() {
+            export["origin"][key] = value.clone();
+        }
+        fs::write(cluster.folder().join(file), export.to_string()).unwrap();
+    }
+
+    for (newest, others) in [
+        ("new.json", "old.json deposed.json rival.json no-term.json after.json"),
+        ("disk", "empty deposed.json no-term.json"),
+    ] {
+        for paths in [format!("{newest} {others}"), format!("{others} {newest}")] {
+            let preview = succeed(&cluster, &format!("apis restore {paths} --dry-run")).await;
+            assert!(preview.stdout.starts_with(&format!("restoring {newest}, ")), "{preview:?}");
+        }
+    }
+    let mixed = run(&cluster, OPERATOR, "apis restore new.json other.json").await;
+    assert!(mixed.code == 2 && mixed.stderr.contains("different clusters"), "{mixed:?}");
+
+    // A team has deployed from git, and a scheduled export has run, before the restore.
+    Deployer::at(&cluster, 0).await.deploy("news", &saying("git")).await;
+    succeed(&cluster, "apis export --output after.json").await;
+    let late = succeed(&cluster, "apis restore new.json after.json").await;
+    assert!(late.stderr.contains("new.json has stages that the newest export lacks: chat/prod"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_held_protocol_version_does_not_silently_drop_the_precedence_over_files() {
+    let mut cluster = start().await;
+    Deployer::at(&cluster, 0).await.deploy("chat", &saying("one")).await;
+    succeed(&cluster, "apis export --output all.json").await;
+    let config = cluster.config(0);
+    let hold = "\ncluster:\n  protocol_version_max: 6\n";
+    cluster.write_config(0, &config.replace("\ncluster:\n", hold));
+    lose_disk(&mut cluster).await;
+
+    let ended = run(&cluster, OPERATOR, "apis restore all.json").await;
+    assert!(ended.code == 1 && ended.stderr.contains("protocol_version_max"), "{ended:?}");
+    succeed(&cluster, "apis restore all.json --force").await;
+    assert_eq!(ask(&cluster, 0, "/chat/prod").await, "one");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -478,20 +604,26 @@ fn write_old_export(cluster: &Cluster, file: &str, tags: &Value) {
 }
 
 async fn start() -> Cluster {
-    start_first_of(1).await
+    start_first_of(1, "").await
+}
+
+async fn start_with_hub_key() -> Cluster {
+    let principal = "  app: { permissions: ['*/*/*'], hub_keys: [{ key_file: hub.key }] }\n";
+    start_first_of(1, principal).await
 }
 
 /// Starts node 0, which is the only voter.
-async fn start_first_of(nodes: usize) -> Cluster {
+async fn start_first_of(nodes: usize, more_principals: &str) -> Cluster {
     let hash = Sha256::digest(OPERATOR.as_bytes());
     let settings = format!(
         "  {OPERATOR}: {{ permissions: ['*/*/deploy', '*/*/admin'], token_sha256: ['{hash}'] }}
-api_files: [teams]
+{more_principals}api_files: [teams]
 "
     );
     let mut cluster =
         granting(nodes, "chat: {}, news: {}").settings(settings).one_voter().prepare();
     fs::create_dir(cluster.folder().join("teams")).unwrap();
+    fs::write(cluster.folder().join("hub.key"), HUB_KEY).unwrap();
     cluster.bring_up([0]).await;
     cluster
 }
@@ -499,7 +631,7 @@ api_files: [teams]
 /// Starts a new cluster beside the files of [`export_open_stages`]. A file of node 1 defines `chat`
 /// and requires credentials. Node 0 has its own folder, in which `chat` is `at_first_node`.
 async fn start_beside_protected_node(at_first_node: Option<Value>) -> Cluster {
-    let mut cluster = start_first_of(2).await;
+    let mut cluster = start_first_of(2, "").await;
     export_open_stages(&cluster).await;
     if let Some(api) = at_first_node {
         write_file(&cluster, "teams", "chat", &api);
@@ -525,6 +657,30 @@ async fn export_open_stages(cluster: &Cluster) {
     assert_eq!(export["stages"][1]["stage"], "prod");
     export["stages"][1]["document"]["apis"]["chat"]["rotes"] = 1.into();
     fs::write(cluster.folder().join("bad.json"), export.to_string()).unwrap();
+}
+
+/// Deploys these stages of `chat`, each with a hub, and from a file that has no other stage.
+async fn deploy_hubs(cluster: &Cluster, stages: &[&str]) {
+    for &stage in stages {
+        let api = json!({ "stages": { stage: { "clients": ["hub"] } } });
+        let request = DeployRequest { force: true, ..document("chat", &api) };
+        Deployer::at(cluster, 0).await.send(request).await.unwrap();
+    }
+}
+
+/// Returns the status of a client's handshake at a hub.
+async fn hub_status(cluster: &Cluster, hub: &str) -> u16 {
+    let path = format!("/client/hubs/{hub}");
+    let path = format!("{path}?access_token={}", hub_token(&path, &json!({})));
+    connect(cluster, 0, &path).await.err().unwrap_or(101)
+}
+
+async fn has_ban(cluster: &Cluster, user: &str) -> bool {
+    succeed(cluster, "bans list --json").await.stdout.contains(&format!("\"{user}\""))
+}
+
+fn read_export(cluster: &Cluster, file: &str) -> Value {
+    fs::read_to_string(cluster.folder().join(file)).unwrap().parse().unwrap()
 }
 
 async fn assert_nothing_is_restored(cluster: &Cluster, export: &str, cause: &str) {

@@ -3,12 +3,14 @@
 //! Two clusters get the same random deployments, bans and API files. The *victim* loses a majority
 //! or all of its disks twice, and is restored as the runbook says. The *control* has no disaster,
 //! so the expected results do not depend on a backup. Each command must have the same exit code in
-//! both clusters, and users must observe the same.
+//! both clusters, and users must observe the same. Clients and backends go on during the restore,
+//! and none may reach another API than in the control.
 
 mod observation;
 mod runbook;
 mod site;
 mod steps;
+mod traffic;
 
 use std::collections::BTreeSet;
 
@@ -18,6 +20,7 @@ use self::observation::{await_problems, observe};
 use self::runbook::{Backup, Disaster};
 use self::site::Site;
 use self::steps::{Step, StepGenerator};
+use self::traffic::Traffic;
 
 /// This seed restores a data directory, and then an export after the loss of all disks.
 const QUICK_SEED: u64 = 4;
@@ -74,6 +77,10 @@ async fn run(seed: u64) {
     }
 }
 
+fn default_api(seed: u64) -> Option<&'static str> {
+    seed.is_multiple_of(2).then_some("chat")
+}
+
 /// The two clusters of one seed.
 struct Drill {
     seed: u64,
@@ -83,8 +90,9 @@ struct Drill {
 }
 
 impl Drill {
-    async fn start(seed: u64, mut random: SeededRandom) -> Drill {
-        let settings = random.pick(&["", "", "", "default_api: chat\n"]);
+    async fn start(seed: u64, random: SeededRandom) -> Drill {
+        let settings = default_api(seed).map(|api| format!("default_api: {api}\n"));
+        let settings = settings.as_deref().unwrap_or_default();
         let (victim, control) = tokio::join!(Site::start(3, settings), Site::start(1, settings));
         Drill { seed, victim, control, generator: StepGenerator::new(random) }
     }
@@ -127,16 +135,18 @@ impl Drill {
         };
         println!("{step}, and at once {disaster:?}");
         self.generator.on_succeeded(&step);
+        let traffic = Traffic::like_in(&self.control, default_api(self.seed)).await;
         let output = step.perform(&self.victim).await;
         assert_eq!(output.code, 0, "seed {}: {step}: {output:?}", self.seed);
-        disaster.strike_and_recover(&mut self.victim).await;
+        disaster.strike_and_recover(&mut self.victim, &traffic).await;
     }
 
     /// Also checks the times of the bans, which differ from those in the control.
     async fn strike_at_rest(&mut self, disaster: &Disaster) {
         println!("{disaster:?}");
+        let traffic = Traffic::like_in(&self.control, default_api(self.seed)).await;
         let before = self.victim.output_of(0, "bans list --json").await;
-        disaster.strike_and_recover(&mut self.victim).await;
+        disaster.strike_and_recover(&mut self.victim, &traffic).await;
         let after = self.victim.output_of(0, "bans list --json").await;
         assert_eq!(after, before, "seed {}: the bans have changed", self.seed);
     }

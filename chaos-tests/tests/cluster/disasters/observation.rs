@@ -16,7 +16,7 @@ use super::site::{APIS, STAGES, Site, TOKEN};
 use super::steps::FIRST_LOGIN_S;
 
 /// The visitor that no ban matches.
-const WELCOME: Visitor = Visitor { user: "zoe", login_delay_s: 0, host: 1 };
+pub const WELCOME: Visitor = Visitor { user: "zoe", login_delay_s: 0, host: 1 };
 /// Each kind of ban that the steps create matches another subset of these visitors.
 const SUSPECTS: [Visitor; 6] = [
     Visitor { user: "ann", login_delay_s: 0, host: 1 },
@@ -33,8 +33,8 @@ pub type Observation = BTreeMap<String, String>;
 
 /// A client's identity.
 #[derive(Debug, Clone, Copy)]
-struct Visitor {
-    user: &'static str,
+pub struct Visitor {
+    pub user: &'static str,
     /// How long after [`FIRST_LOGIN_S`] the token was issued.
     login_delay_s: u64,
     /// The last byte of the client's loopback address.
@@ -167,7 +167,7 @@ async fn observe_status(site: &Site, node: usize) -> Observation {
 
 impl Visitor {
     /// Performs a handshake. The error is the status of a rejection.
-    async fn connect(self, site: &Site, node: usize, path: &str) -> Result<Client, u16> {
+    pub async fn connect(self, site: &Site, node: usize, path: &str) -> Result<Client, u16> {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((Ipv4Addr::new(127, 0, 0, self.host), 0).into()).unwrap();
         let stream = socket.connect(site.cluster.node(node).at("edge")).await.unwrap();

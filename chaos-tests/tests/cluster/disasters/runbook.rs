@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::site::Site;
+use super::traffic::Traffic;
 
 /// A loss of two or three of a cluster's three disks, and the operator's choices afterwards.
 #[derive(Debug)]
@@ -64,7 +65,7 @@ impl Disaster {
     }
 
     /// Returns when the restore has succeeded and all nodes are ready.
-    pub async fn strike_and_recover(&self, site: &mut Site) {
+    pub async fn strike_and_recover(&self, site: &mut Site, traffic: &Traffic) {
         let backup = self.strike(site).await;
         if self.backup != Backup::Scheduled {
             raise_generation(site);
@@ -74,7 +75,12 @@ impl Disaster {
         }
         if self.awaits_readiness {
             await_readiness(site).await;
+            traffic.check(site, self.restored_at).await;
         }
+        traffic.keep_checking(site, self.restore(site, &backup)).await;
+    }
+
+    async fn restore(&self, site: &Site, backup: &Path) {
         let restore = format!("apis restore {}", backup.display());
         site.output_of(self.restored_at, &restore).await;
         if self.is_repeated {

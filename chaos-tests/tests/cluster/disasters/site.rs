@@ -102,7 +102,7 @@ deployed_apis:
     }
 }
 
-/// Returns an API file. Its clients need a token, and get `reply` for each message.
+/// Returns an API file. Its clients need a token, and get `ID.REPLY` for each message.
 pub fn api_file(id: &str, reply: &str, stages: &[&str]) -> String {
     let stages: Vec<_> =
         stages.iter().map(|stage| format!("{stage}: {{ clients: [plain] }}")).collect();
@@ -117,7 +117,7 @@ pub fn api_file(id: &str, reply: &str, stages: &[&str]) -> String {
       $connect: {{ authorizer_id: login }}
       $default: {{ target: integrations/say, route_response_selection_expression: $default }}
     integrations:
-      say: {{ integration_type: MOCK, mock_response: {{ body: {reply} }} }}
+      say: {{ integration_type: MOCK, mock_response: {{ body: {id}.{reply} }} }}
     stages: {{ {} }}
 ",
         stages.join(", ")

@@ -86,6 +86,7 @@ pub(super) fn to_restore(
         past,
         precedence,
         quota: request.deploy.quota.clone(),
+        keeps_placeholder: restored.keep_placeholder,
     });
     Ok(request)
 }

@@ -4,6 +4,8 @@
 //! Each *stage* (an instance of the API, such as `prod`) serves one deployment. Times count from
 //! 1970.
 
+use std::cmp::Ordering;
+
 use posthorn_types::network::Network;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -22,8 +24,15 @@ pub struct ExportOrigin {
     pub generation: u64,
     /// The moment that the export shows. For a stopped node, it is that of its last write.
     pub taken_at_ms: u64,
-    /// The index of the last entry of the replicated log that the export includes. Of two exports
-    /// with the same `cluster_id`, the one with the higher index is the newer one.
+    /// The term of the last entry of the replicated log that the export includes. `None` if the
+    /// export is from release 0.9.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log_term: Option<u64>,
+    /// The Raft ID of the leader that has written this entry, as 16 hexadecimal digits. A number
+    /// would be rounded by tools that edit JSON.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub log_leader: String,
+    /// The index of this entry.
     pub log_index: u64,
 }
 
@@ -115,6 +124,17 @@ pub(super) enum InvalidBan {
     NoUser,
     #[error("issued_before_s: a ban of tokens needs this time, in seconds since 1970")]
     NoIssueTime,
+}
+
+impl ExportOrigin {
+    /// Compares the logs of two exports of one cluster, as Raft does. The newer one is greater.
+    pub(super) fn compare_logs(&self, other: &ExportOrigin) -> Ordering {
+        let by_leader = match self.log_term.zip(other.log_term) {
+            Some((own, others)) => (own, &self.log_leader).cmp(&(others, &other.log_leader)),
+            None => Ordering::Equal,
+        };
+        by_leader.then(self.log_index.cmp(&other.log_index))
+    }
 }
 
 impl ExportedBan {

@@ -13,7 +13,7 @@ use openraft::EntryPayload;
 use posthorn_cluster::directory::Directory;
 
 use super::{LogDamage, LogStore, READ_BYTES_MAX, StoreState};
-use crate::raft::types::LogId;
+use crate::raft::types::{LogId, LogPosition};
 
 /// Replays the entries of one log. It does not keep the log open.
 #[derive(Clone)]
@@ -27,12 +27,12 @@ impl LogReplay {
     }
 
     /// Applies all entries that follow `applied`, the last entry that `directory` includes. Returns
-    /// the index of the last entry that it includes then. Blocks.
+    /// the position of the last entry that it includes then. Blocks.
     pub(crate) fn apply_after(
         &self,
         mut applied: Option<LogId>,
         directory: &mut Directory,
-    ) -> io::Result<u64> {
+    ) -> io::Result<LogPosition> {
         let store = self.store.upgrade().ok_or_else(|| io::Error::other("the log is closed"))?;
         let end = store.view.lock().last().map_or(0, |last| last.index + 1);
         let mut next = applied.map_or(0, |applied| applied.index + 1);
@@ -54,6 +54,6 @@ impl LogReplay {
                 applied = Some(entry.log_id);
             }
         }
-        Ok(applied.map_or(0, |applied| applied.index))
+        Ok(applied.into())
     }
 }

@@ -51,6 +51,9 @@ pub struct StageRestore {
     /// The API's precedence over files. Its `first_stages` has at most this stage.
     pub precedence: Option<Precedence>,
     pub quota: Option<Quota>,
+    /// Whether the caller removes the placeholder. Until then, no stage gets the short URL of the
+    /// API's hub.
+    pub keeps_placeholder: bool,
 }
 
 /// The deployments of an API, and those that one of its stages has served.
@@ -201,7 +204,8 @@ impl StageRestore {
     /// Returns a change that removes the placeholder, once another stage keeps the API alive.
     fn remove_placeholder(&self, api: &DeployedApi) -> Option<DeploymentChange> {
         let placeholder = api.stages.get(PLACEHOLDER_STAGE)?;
-        (api.stages.len() > 1).then(|| self.removal(api, PLACEHOLDER_STAGE, placeholder))
+        let is_needless = api.stages.len() > 1 && !self.keeps_placeholder;
+        is_needless.then(|| self.removal(api, PLACEHOLDER_STAGE, placeholder))
     }
 
     /// Returns a change that removes what the restore of another backup has left: the whole API if

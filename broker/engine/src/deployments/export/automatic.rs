@@ -191,9 +191,9 @@ impl SavedFile {
 fn save(source: &ExportSource, file: &Path, old_file: OldFile) -> io::Result<u64> {
     let export = source.to_export(serde_json::from_str::<&RawValue>, |_| true)?;
     if old_file == OldFile::Unknown
-        && let Some(kept) = Export::set_aside(file, export.cluster_id(), export.log_index())?
+        && let Some(kept) = export.set_aside(file)?
     {
-        warn!(file = %kept.display(), "kept an export that is newer, or of another cluster");
+        warn!(file = %kept.display(), "kept an export that is newer, more complete, or of another cluster");
     }
     export.save(file)?;
     Ok(file.metadata()?.len())

@@ -12,7 +12,7 @@ use posthorn_base::clock::epoch_ms;
 use posthorn_config::deployed::{Export, ExportOrigin};
 use posthorn_consensus::{SalvageError, salvage_folder};
 
-use super::{ExportSource, cluster_id_text};
+use super::{ExportSource, origin_in_log};
 
 const GENERATION_PREFIX: &str = "generation-";
 /// A folder in memory, which a container can write even if its root file system is read-only.
@@ -27,14 +27,23 @@ pub struct DiskExportError {
 }
 
 /// Exports a stopped node's data directory, and writes nothing to it. The default for `generation`
-/// is the latest one. Blocks.
+/// is the latest one in which a cluster has formed. Blocks.
 pub fn read_stopped_node(
     data_dir: &Path,
     generation: Option<u64>,
 ) -> Result<Export, DiskExportError> {
-    let latest = generations_in(data_dir)?.pop_last().unwrap_or(0);
-    let folder = folder_of(data_dir, generation.unwrap_or(latest));
-    read_folder(&folder, &[env::temp_dir(), SHARED_MEMORY.into()])
+    let temporary_parents = [env::temp_dir(), SHARED_MEMORY.into()];
+    let read = |generation| read_folder(&folder_of(data_dir, generation), &temporary_parents);
+    if let Some(generation) = generation {
+        return read(generation);
+    }
+    for generation in generations_in(data_dir)?.range(1..).rev() {
+        match read(*generation) {
+            Err(error) if matches!(*error.cause, SalvageError::NoCluster) => (),
+            result => return result,
+        }
+    }
+    read(0)
 }
 
 /// Exports what a new cluster is to get from a data directory: the latest generation that is not
@@ -90,11 +99,10 @@ fn read_folder(folder: &Path, temporary_parents: &[PathBuf]) -> Result<Export, D
     let cell = fs::read_to_string(folder.join("cell")).unwrap_or_default();
     let origin = ExportOrigin {
         cluster_name: cluster_name.to_owned(),
-        cluster_id: cluster_id_text(salvaged.cluster_id),
         cell: cell.trim_end().parse().unwrap_or(0),
         generation: generation_of(folder).unwrap_or(0),
         taken_at_ms: last_write_ms(folder).unwrap_or_else(epoch_ms),
-        log_index: salvaged.log_index,
+        ..origin_in_log(salvaged.cluster_id, salvaged.position)
     };
     let source = ExportSource::new(origin, &salvaged.directory);
     source

@@ -17,7 +17,7 @@ use posthorn_config::deployed::{
     BanKind, Export, ExportOrigin, ExportedApi, ExportedAssignment, ExportedBan,
     ExportedDeployment, ExportedHistory, ExportedPrecedence, ExportedStage,
 };
-use posthorn_consensus::Consensus;
+use posthorn_consensus::{Consensus, LogPosition};
 
 pub(super) use self::automatic::AutomaticExport;
 pub use self::disk::{DiskExportError, read_data_dir, read_earlier_generations, read_stopped_node};
@@ -41,7 +41,7 @@ impl Deployer {
     /// Returns the source of an export with the changes that this node has. It needs no quorum.
     pub async fn stale_export_source(&self) -> std::io::Result<ExportSource> {
         let salvaged = self.consensus.salvage().await?;
-        let origin = origin_of(&self.serving().config(), salvaged.cluster_id, salvaged.log_index);
+        let origin = origin_of(&self.serving().config(), salvaged.cluster_id, salvaged.position);
         Ok(ExportSource::new(origin, &salvaged.directory))
     }
 }
@@ -55,9 +55,9 @@ impl ExportSource {
     /// Returns the current state of this node's replica.
     fn of_replica(consensus: &Consensus, config: &Config) -> ExportSource {
         let replica = consensus.replica();
-        // Read the index first, so that the export includes at least this entry.
-        let log_index = replica.applied_index().unwrap_or_default();
-        let origin = origin_of(config, consensus.cluster_id().unwrap_or_default(), log_index);
+        // Read the position first, so that the export includes at least this entry.
+        let position = replica.applied_position();
+        let origin = origin_of(config, consensus.cluster_id().unwrap_or_default(), position);
         replica.read(|directory| ExportSource::new(origin, directory))
     }
 
@@ -106,14 +106,24 @@ impl ExportSource {
 }
 
 /// Returns the origin of an export that a running node takes now.
-fn origin_of(config: &Config, cluster_id: [u8; 16], log_index: u64) -> ExportOrigin {
+fn origin_of(config: &Config, cluster_id: [u8; 16], position: LogPosition) -> ExportOrigin {
     ExportOrigin {
         cluster_name: config.cluster.name.to_string(),
-        cluster_id: cluster_id_text(cluster_id),
         cell: config.cell.as_ref().map_or(0, |cell| cell.id.number()),
         generation: config.cluster.generation.into(),
         taken_at_ms: epoch_ms(),
-        log_index,
+        ..origin_in_log(cluster_id, position)
+    }
+}
+
+/// Returns the part of an origin that the log knows.
+fn origin_in_log(cluster_id: [u8; 16], position: LogPosition) -> ExportOrigin {
+    ExportOrigin {
+        cluster_id: cluster_id_text(cluster_id),
+        log_term: Some(position.term),
+        log_leader: format!("{:016x}", position.leader),
+        log_index: position.index,
+        ..ExportOrigin::default()
     }
 }
 

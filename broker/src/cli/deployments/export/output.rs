@@ -3,8 +3,9 @@
 //! Invariants:
 //!
 //! * A failure leaves the previous export on the disk.
-//! * A newer export, or one of another cluster or generation, is never overwritten, but renamed.
-//!   Failing instead would end scheduled exports for good after a restore.
+//! * A newer or more complete export, or one of another cluster or generation, is never
+//!   overwritten, but renamed. Failing instead would end scheduled exports for good after a
+//!   restore.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -37,9 +38,9 @@ pub(super) fn replace_file(file: &Path, text: &str, export: &Export) -> io::Resu
 
 /// Renames the file if `export` is no substitute for it.
 fn keep_irreplaceable_file(file: &Path, export: &Export) -> io::Result<()> {
-    if let Some(kept) = Export::set_aside(file, export.cluster_id(), export.log_index())? {
+    if let Some(kept) = export.set_aside(file)? {
         warn(&format!(
-            "{} was a newer export, or one of another cluster or generation, and is kept as {}",
+            "{} was newer, more complete, or of another cluster or generation, and is kept as {}",
             file.display(),
             kept.display()
         ));

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use posthorn_base::clock::epoch_ms;
-use posthorn_config::deployed::{BanKind, ExportedBan};
+use posthorn_config::deployed::{BanKind, Export, ExportedBan};
 use posthorn_proto::v1::ban::Subject;
-use posthorn_proto::v1::{Ban, RestoreBansRequest};
+use posthorn_proto::v1::{Ban, ListDeploymentsResponse, RestoreBansRequest};
 
-use super::report_progress;
+use super::{report_progress, source};
 use crate::cli::Exit;
 use crate::cli::deployments::arguments::ChangeArguments;
 use crate::cli::deployments::service::DeploymentClient;
@@ -16,6 +16,32 @@ use crate::cli::print::plural;
 const BATCH_BANS_MAX: usize = 1000;
 /// A batch ends once its texts have this size, which is half of what a node accepts.
 const BATCH_BYTES: usize = 512 * 1024;
+
+/// If the export is of the running cluster, keeps only the bans of the stages that are to be
+/// restored. That cluster has lost nothing, so it lacks a ban only if someone has lifted it.
+pub(super) fn leave_out_lifted(
+    export: &mut Export,
+    cluster: &ListDeploymentsResponse,
+    arguments: &ChangeArguments,
+) {
+    if export.cluster_id() != source::cluster_id(cluster) {
+        return;
+    }
+    let mut missing: BTreeSet<_> =
+        export.stages.iter().map(|exported| (&exported.api_id, &exported.stage)).collect();
+    for api in &cluster.apis {
+        for stage in api.stages.iter().filter(|stage| !stage.is_restoring) {
+            missing.remove(&(&api.api_id, &stage.name));
+        }
+    }
+
+    let count = export.bans.len();
+    export.bans.retain(|ban| missing.contains(&(&ban.api_id, &ban.stage)));
+    if export.bans.len() < count {
+        let line = "stages in service keep their bans: to bring back lifted ones, add --force";
+        report_progress(arguments, line);
+    }
+}
 
 /// Restores the bans that have not ended. Returns the IDs of the APIs with rejected bans.
 pub(super) async fn restore(
@@ -31,7 +57,7 @@ pub(super) async fn restore(
     }
     let count = plural(bans.len() as u64, "ban");
     if arguments.dry_run {
-        report_progress(arguments, &format!("dry run: {count} would be restored"));
+        report_progress(arguments, &format!("dry run: {count} would be in effect"));
         return Ok(BTreeSet::new());
     }
 
@@ -54,7 +80,8 @@ pub(super) async fn restore(
     }
 
     if failed.is_empty() {
-        report_progress(arguments, &format!("restored {count}"));
+        // The cluster may have had some of them before.
+        report_progress(arguments, &format!("{count} in effect"));
     }
     Ok(failed)
 }

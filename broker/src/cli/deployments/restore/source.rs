@@ -1,9 +1,9 @@
-//! Reads the *export* (backup) that a restore uses, and checks that it belongs to the cluster.
+//! Chooses the *export* (backup) that a restore uses, and checks that it belongs to the cluster.
 //!
 //! A *generation* is one life of a cluster. After a loss of the quorum, the operator begins the
 //! next one, which is empty. Each generation has its own folder in a node's data directory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use posthorn_config::deployed::{Document, Export, ExportedStage};
@@ -18,9 +18,139 @@ use crate::cli::deployments::{fail, invalid_file, warn};
 const USE_ANOTHER_NODE: &str =
     "run the command at a node whose disk has survived, or restore the file of an export";
 
-pub(super) fn read_file(arguments: &RestoreArguments) -> Result<Export, Exit> {
-    let file = &arguments.file;
-    if arguments.call.api.token_file() == Some(file.as_path()) {
+/// The files and data directories that the user has named.
+pub(super) struct Sources<'a> {
+    arguments: &'a RestoreArguments,
+    /// The newest export of each kind. The others are dropped at once, because a folder of hourly
+    /// backups may not fit into memory.
+    newest: BTreeMap<ExportKind, (&'a Path, Export)>,
+}
+
+/// The properties by which an export can win against a newer one, or which change how it is
+/// compared.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ExportKind {
+    cluster_id: String,
+    has_term: bool,
+    has_stages: bool,
+    has_bans: bool,
+    is_complete: bool,
+}
+
+impl<'a> Sources<'a> {
+    pub(super) fn read_files(arguments: &'a RestoreArguments) -> Result<Sources<'a>, Exit> {
+        let mut sources = Sources { arguments, newest: BTreeMap::new() };
+        for file in arguments.files.iter().filter(|path| !path.is_dir()) {
+            sources.add(file, read_file(file, arguments)?)?;
+        }
+        Ok(sources)
+    }
+
+    /// Also reads the data directories, and returns the newest export with its path.
+    pub(super) async fn choose(
+        mut self,
+        cluster: &ListDeploymentsResponse,
+    ) -> Result<(&'a Path, Export), Exit> {
+        let RestoreArguments { files, api_id, .. } = self.arguments;
+        for data_dir in files.iter().filter(|path| path.is_dir()) {
+            if let Some(export) = read_latest_generation(data_dir, cluster).await? {
+                self.add(data_dir, export)?;
+            }
+        }
+
+        // Scheduled exports go on after a loss, and then show the new cluster before its restore.
+        let is_useful = |export: &Export| {
+            let is_own = export.cluster_id() == cluster_id(cluster);
+            !export.stages.is_empty() || (!export.bans.is_empty() && !is_own)
+        };
+        let mut candidates = self.newest.into_values().collect::<Vec<_>>();
+        let newest = candidates.iter().enumerate().max_by(|(_, (_, left)), (_, (_, right))| {
+            let by_use = is_useful(left).cmp(&is_useful(right));
+            let by_completeness = left.omissions.is_empty().cmp(&right.omissions.is_empty());
+            by_use.then_with(|| left.compare_age(right)).then(by_completeness)
+        });
+        let Some((index, _)) = newest else {
+            let names: Vec<_> = files.iter().map(|path| path.display().to_string()).collect();
+            let message =
+                format!("{}: has no stage and no ban of an earlier cluster", names.join(", "));
+            return Err(fail(Exit::Usage, &message, Some(USE_ANOTHER_NODE)));
+        };
+
+        let (path, export) = candidates.swap_remove(index);
+        if let Some(api_id) = api_id
+            && export.is_empty()
+        {
+            let message =
+                format!("--api-id {api_id:?}: no export has a stage or a ban of this API");
+            return Err(fail(Exit::Usage, &message, None));
+        }
+        warn_of_other_stages(&export, &candidates);
+        Ok((path, export))
+    }
+
+    fn add(&mut self, path: &'a Path, mut export: Export) -> Result<(), Exit> {
+        let mut known = self.newest.values();
+        if let Some((other, _)) = known.find(|(_, other)| are_unrelated(&export, other)) {
+            let message = format!(
+                "{} and {} are of different clusters or cells",
+                other.display(),
+                path.display()
+            );
+            return Err(fail(Exit::Usage, &message, Some("`posthorn check FILE` names them")));
+        }
+        if let Some(api_id) = &self.arguments.api_id {
+            export.retain_api(api_id);
+        }
+
+        let kind = ExportKind {
+            cluster_id: export.cluster_id().to_owned(),
+            has_term: export.origin.as_ref().is_some_and(|origin| origin.log_term.is_some()),
+            has_stages: !export.stages.is_empty(),
+            has_bans: !export.bans.is_empty(),
+            is_complete: export.omissions.is_empty(),
+        };
+        if self.newest.get(&kind).is_none_or(|(_, known)| export.compare_age(known).is_gt()) {
+            self.newest.insert(kind, (path, export));
+        }
+        Ok(())
+    }
+}
+
+/// Whether the exports name different clusters or cells, so that neither is the newer one.
+fn are_unrelated(left: &Export, right: &Export) -> bool {
+    let (Some(left), Some(right)) = (&left.origin, &right.origin) else { return false };
+    let have_names = !left.cluster_name.is_empty() && !right.cluster_name.is_empty();
+    let have_cells = left.cell != 0 && right.cell != 0;
+    (have_names && left.cluster_name != right.cluster_name)
+        || (have_cells && left.cell != right.cell)
+}
+
+/// Warns about the stages of other exports that `chosen` may lack although nobody has removed
+/// them: because it is incomplete, or of a later cluster.
+fn warn_of_other_stages(chosen: &Export, others: &[(&Path, Export)]) {
+    let mut known: BTreeSet<_> = chosen.stages.iter().map(path_of).collect();
+    for (path, other) in others {
+        if other.cluster_id() == chosen.cluster_id() && chosen.omissions.is_empty() {
+            continue;
+        }
+        let mut missing: Vec<_> = other.stages.iter().map(path_of).collect();
+        missing.retain(|stage| known.insert(stage.clone()));
+        if !missing.is_empty() {
+            warn(&format!(
+                "{} has stages that the newest export lacks: {}. If you need them, restore it, too",
+                path.display(),
+                missing.join(", ")
+            ));
+        }
+    }
+}
+
+fn path_of(stage: &ExportedStage) -> String {
+    format!("{}/{}", stage.api_id, stage.stage)
+}
+
+fn read_file(file: &Path, arguments: &RestoreArguments) -> Result<Export, Exit> {
+    if arguments.call.api.token_file() == Some(file) {
         let message = format!("{}: cannot be both the export and the token", file.display());
         return Err(fail(Exit::Usage, &message, Some("put the token into POSTHORN_TOKEN")));
     }
@@ -37,11 +167,10 @@ pub(super) fn read_file(arguments: &RestoreArguments) -> Result<Export, Exit> {
 
 /// Reads the latest generation in a data directory that is not empty, and is not the cluster's own.
 /// Warns if an earlier generation has other stages.
-pub(super) async fn read_latest_generation(
+async fn read_latest_generation(
     data_dir: &Path,
     cluster: &ListDeploymentsResponse,
-) -> Result<Export, Exit> {
-    let name = data_dir.display();
+) -> Result<Option<Export>, Exit> {
     let generation = cluster.generation();
     let folder = data_dir.to_owned();
     let id = cluster_id(cluster).to_owned();
@@ -53,12 +182,7 @@ pub(super) async fn read_latest_generation(
         export
     });
     let export = read.await.map_err(|error| fail(Exit::Failed, &error.to_string(), None))?;
-    let export =
-        export.map_err(|error| fail(Exit::Usage, &error.to_string(), Some(USE_ANOTHER_NODE)))?;
-    export.ok_or_else(|| {
-        let message = format!("{name}: has no stage and no ban of an earlier cluster");
-        fail(Exit::Usage, &message, Some(USE_ANOTHER_NODE))
-    })
+    export.map_err(|error| fail(Exit::Usage, &error.to_string(), Some(USE_ANOTHER_NODE)))
 }
 
 /// Warns about the stages that only the generations before `export` have. Each stage is named
@@ -66,8 +190,6 @@ pub(super) async fn read_latest_generation(
 ///
 /// One ban makes a generation count, even if nobody has restored the stages in it.
 fn warn_of_earlier_stages(data_dir: &Path, export: &Export) {
-    let path_of = |stage: &ExportedStage| format!("{}/{}", stage.api_id, stage.stage);
-
     let chosen = export.generation();
     let mut known: BTreeSet<_> = export.stages.iter().map(path_of).collect();
     for earlier in read_earlier_generations(data_dir, chosen) {

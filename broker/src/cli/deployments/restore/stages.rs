@@ -3,16 +3,21 @@
 //! A *deployment* is one uploaded version of an API, and its *document* is the API's definition.
 //! Each *stage* (an instance of the API, such as `prod`) serves one deployment. A *revision*
 //! identifies the state of an API's deployments, and changes with each change.
+//!
+//! The stages of an API come back one by one, so the first could get the *short URL* of the API's
+//! hub, `/client/hubs/API`, for a while. Where that is possible, the restore keeps the API's
+//! *placeholder* stage, which blocks that URL, until the stages that decide about it are back.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 
+use posthorn_cluster::deployments::restore::PLACEHOLDER_STAGE;
 use posthorn_config::deployed::{
     Document, Export, ExportedApi, ExportedAssignment, ExportedPrecedence, ExportedStage,
 };
 use posthorn_proto::v1::deploy_request::Source;
 use posthorn_proto::v1::{
-    DeployRequest, DeployedApi, DeployedStage, ListDeploymentsResponse, RestoredDeployment,
+    DeployRequest, DeployedStage, ListDeploymentsResponse, RemoveStageRequest, RestoredDeployment,
     RestoredStage, StageChange,
 };
 use serde_json::Value;
@@ -35,6 +40,8 @@ pub(super) struct StageRestorer<'a> {
     is_same_cluster: bool,
     /// The API and the old number of each deployment whose new number has been printed.
     renumbered: BTreeSet<(&'a str, u64)>,
+    /// The stages of each API that are served, or would be if this were not a dry run.
+    served: BTreeMap<&'a str, BTreeSet<String>>,
 }
 
 impl<'a> StageRestorer<'a> {
@@ -51,27 +58,53 @@ impl<'a> StageRestorer<'a> {
             is_complete: is_complete(cluster),
             is_same_cluster: export.cluster_id() == source::cluster_id(cluster),
             renumbered: BTreeSet::new(),
+            served: BTreeMap::new(),
         }
     }
 
+    /// Returns the export's stages. Those that wait for the short URL to be settled come last.
+    pub(super) fn stages_in_order(&self) -> Vec<&'a ExportedStage> {
+        let mut stages: Vec<_> = self.export.stages.iter().collect();
+        stages.sort_by_cached_key(|ExportedStage { api_id, stage, .. }| {
+            self.export.short_hub_contest(api_id).is_some_and(|contest| !contest.is_decider(stage))
+        });
+        stages
+    }
+
     /// Deploys one exported stage, unless the cluster already serves a stage of that name.
-    pub(super) async fn restore(&mut self, exported: &ExportedStage) -> Result<(), Exit> {
+    pub(super) async fn restore(&mut self, exported: &'a ExportedStage) -> Result<(), Exit> {
         let ExportedStage { api_id, stage, .. } = exported;
         let mut listed = self.service.list(api_id).await?;
         // The list has at most this one API.
         let mut api = listed.apis.pop().unwrap_or_default();
-        let revision =
-            if api.stages.is_empty() { listed.absent_revision } else { api.revision.clone() };
+        let is_new = api.stages.is_empty();
+        let revision = if is_new { listed.absent_revision } else { api.revision };
+        let has_placeholder = api.stages.iter().any(|existing| existing.name == PLACEHOLDER_STAGE);
         // A stage that an interrupted restore has left counts as missing.
         api.stages.retain(|existing| !existing.is_restoring);
+        let served = self.served.entry(api_id).or_default();
+        served.extend(api.stages.iter().map(|existing| existing.name.clone()));
+
         if let Some(existing) = api.stages.iter().find(|existing| existing.name == *stage) {
             self.compare_with_existing(exported, existing).await?;
-            return self.restore_precedence(exported, existing).await;
+            self.restore_precedence(exported, existing).await?;
+        } else {
+            let is_short_url_blocked = has_placeholder || (is_new && self.is_complete);
+            if !is_short_url_blocked && !self.arguments.force {
+                self.check_short_url(exported)?;
+            }
+            if api.stages.is_empty() {
+                self.check_other_stages(exported).await?;
+            }
+            self.create(exported, revision).await?;
+            self.served.entry(api_id).or_default().insert(stage.clone());
         }
+        self.release_short_url(api_id).await
+    }
 
-        if api.stages.is_empty() {
-            self.check_other_stages(exported).await?;
-        }
+    /// Deploys a stage that the cluster lacks. The API must have this revision.
+    async fn create(&mut self, exported: &ExportedStage, revision: String) -> Result<(), Exit> {
+        let ExportedStage { api_id, stage, .. } = exported;
         // The nodes get only the migrated document, so they cannot give this warning.
         if !self.is_complete
             && let Some(document) = read_document(api_id, &exported.document)
@@ -79,11 +112,7 @@ impl<'a> StageRestorer<'a> {
         {
             warn(&format!("{api_id}/{stage} {warning}"));
         }
-        let request = DeployRequest {
-            expected_revision: revision,
-            force: self.arguments.force || self.loses_only_short_url(&api),
-            ..self.request_for(exported)
-        };
+        let request = DeployRequest { expected_revision: revision, ..self.request_for(exported) };
         let change = CheckedChange::check(&mut self.service, self.arguments, request, None).await?;
         let response = change.apply(&mut self.service).await?;
         if let Some(exported_api) = self.exported_api(api_id) {
@@ -111,26 +140,53 @@ impl<'a> StageRestorer<'a> {
         {
             request.source = Some(Source::Document(document.to_json()));
         }
+        if let Some(restored) = &mut request.restore {
+            restored.keep_placeholder = self.export.short_hub_contest(api_id).is_some();
+        }
         if self.precedence(api_id).is_some_and(|precedence| precedence.is_behind_file) {
             request.behind_file = true;
         }
         request
     }
 
-    /// Whether a further stage of `api` may be forced without the user's consent.
-    ///
-    /// If an API has only one stage, Web PubSub's clients can reach it at a short URL. Adding a
-    /// second stage can remove that URL, which needs `force`. If all existing stages are from the
-    /// export, nothing is lost, because the exported API did not have that URL either.
-    fn loses_only_short_url(&self, api: &DeployedApi) -> bool {
-        // `force` would also override the comparison with a file that has the same ID.
-        if api.stages.is_empty() || api.is_hidden_by_file || self.arguments.behind_file {
-            return false;
+    /// Fails if the stage might get the short URL, although it did not have it in the export.
+    fn check_short_url(&self, exported: &ExportedStage) -> Result<(), Exit> {
+        let ExportedStage { api_id, stage, .. } = exported;
+        let Some(contest) = self.export.short_hub_contest(api_id) else { return Ok(()) };
+        let mut served = self.served.get(&**api_id).cloned().unwrap_or_default();
+        served.insert(stage.clone());
+        if !contest.is_rival(stage) || contest.is_settled_by(&served) {
+            return Ok(());
         }
-        api.stages.iter().all(|existing| {
-            let mut stages = self.export.stages.iter();
-            stages.any(|other| other.api_id == api.api_id && other.stage == existing.name)
-        })
+        let what = format!(
+            "NEEDS_FORCE: {api_id}/{stage} is skipped, because it might get the clients of \
+             /client/hubs/{api_id} while other stages are missing"
+        );
+        let remedy = if self.is_complete {
+            "if you intend this, add --force"
+        } else {
+            "use a token that also has the permission `admin`, or add --force"
+        };
+        Err(fail(Exit::Failed, &what, Some(remedy)))
+    }
+
+    /// Removes the API's placeholder, once it is needless.
+    async fn release_short_url(&mut self, api_id: &str) -> Result<(), Exit> {
+        let contest = self.export.short_hub_contest(api_id).zip(self.served.get(api_id));
+        let is_settled = contest.is_some_and(|(contest, served)| contest.is_settled_by(served));
+        if !is_settled || self.arguments.dry_run {
+            return Ok(());
+        }
+        let api = self.service.list(api_id).await?.apis.pop().unwrap_or_default();
+        if api.stages.iter().any(|stage| stage.name == PLACEHOLDER_STAGE) {
+            let request = RemoveStageRequest {
+                api_id: api.api_id,
+                stage: PLACEHOLDER_STAGE.to_owned(),
+                expected_revision: api.revision,
+            };
+            self.service.remove(&request).await?;
+        }
+        Ok(())
     }
 
     /// Fails if another stage of a new API needs `--force`, such as for losing a file's authorizer.
@@ -235,12 +291,13 @@ impl<'a> StageRestorer<'a> {
             return Ok(());
         }
         let is_first = self.is_first(exported);
+        let keep_placeholder = self.export.short_hub_contest(&exported.api_id).is_some();
         let request = DeployRequest {
             api_id: exported.api_id.clone(),
             source: Some(Source::Deployment(existing.deployment)),
             stages: vec![exported.stage.clone()],
             force: self.arguments.force,
-            restore: Some(RestoredStage { is_first, ..RestoredStage::default() }),
+            restore: Some(RestoredStage { is_first, keep_placeholder, ..RestoredStage::default() }),
             ..DeployRequest::default()
         };
         self.service.deploy(&request, None).await?;
@@ -314,7 +371,7 @@ fn restored_stage(api: &ExportedApi, stage: &str, note: Option<&String>) -> Rest
     if let Some((current, note)) = history.first_mut().zip(note) {
         current.note.clone_from(note);
     }
-    RestoredStage { deployments: deployments.collect(), history, is_first: None }
+    RestoredStage { deployments: deployments.collect(), history, ..RestoredStage::default() }
 }
 
 /// Whether the export has earlier deployments of a stage, and the existing stage has none of them.

@@ -108,6 +108,7 @@ fn restore_of(backup: &DeployedApi, stage: &Arc<str>) -> StageRestore {
         past: StagePast::new(backup.deployments.values().cloned().collect(), history),
         precedence,
         quota: None,
+        keeps_placeholder: false,
     }
 }
 
