@@ -1,4 +1,4 @@
-//! What an operator types and reads each day: the environment variables, and the output of
+//! The command line in an operator's daily work: the environment variables, and the output of
 //! `failures` and `cluster status`.
 
 use std::process::Stdio;
