@@ -26,4 +26,13 @@ await check("the chart of the cluster has the same marks", async (page) => {
   for (const event of EVENTS) assert.match(marks, event);
 });
 
+for (const address of ["#failures", "#api?id=chat&stage=prod"]) {
+  await check(`the failures at ${address} are marked as partial`, async (page) => {
+    await visit(address);
+    const note = await page.getByText("Earlier failures may be missing").textContent();
+    for (const event of [/Node 1 started/, /Node 2 started/]) assert.match(note, event);
+    await page.getByText("No failure is known.").waitFor();
+  });
+}
+
 await finish();

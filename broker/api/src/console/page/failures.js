@@ -5,6 +5,7 @@ import { call } from './calls.js';
 import { addressOf, ago, cells, clock, count, field, h, redraw, select, table, withCode } from './dom.js';
 import { lacking, leftOut, may, stagesWith } from './endpoints.js';
 import { readException } from './exceptions.js';
+import { lostFailuresNote, wasShutDown } from './restarts.js';
 
 const REASONS = {
   TIMED_OUT: 'The backend did not respond in time',
@@ -132,12 +133,21 @@ function entry(failure, opened) {
   ]);
 }
 
-export const failureList = (failures, opened, empty) => h('div', { class: 'table failures' },
-  failures.length ? failures.map((failure) => entry(failure, opened)) : h('p', { class: 'empty' }, empty));
+/** Lists failures, below a note on each reason why some may be missing. `noMatch` explains an empty result of a search. */
+export function failureList({ failures, missingNodeIds }, cluster, opened, noMatch = '') {
+  const lost = lostFailuresNote(cluster);
+  const silent = missingNodeIds.filter((node) => !wasShutDown(cluster, node));
+  const empty = noMatch || (lost || silent.length ? 'No failure is known.' : 'Nothing has failed since the nodes started.');
+  return [
+    silent.map((node) => h('p', { class: 'bad' }, `Node ${node} does not respond. Its failures are missing.`)),
+    !!lost && h('p', { class: 'hint' }, lost),
+    h('div', { class: 'table failures' }, failures.length ? failures.map((failure) => entry(failure, opened)) : h('p', { class: 'empty' }, empty)),
+  ];
+}
 
-function emptyText({ text, ...others }) {
+function noMatchText({ text, ...others }) {
   if (text) return 'No failure matches. Nodes keep only the latest 16 requests of each failure, so search their logs for an older one.';
-  return Object.values(others).some(Boolean) ? 'No failure matches.' : 'Nothing has failed since the nodes started.';
+  return Object.values(others).some(Boolean) ? 'No failure matches.' : '';
 }
 
 export function showFailures(view, parameters) {
@@ -148,14 +158,12 @@ export function showFailures(view, parameters) {
   const refresh = async () => {
     const asked = filter;
     if (!may(['inspect'], asked)) return redraw(list, lacking('This list', ['inspect'], asked));
-    const { failures, missingNodeIds } = await call('AdminService/ListFailures', asked);
+    const [listed, { cluster }] = await Promise.all([call('AdminService/ListFailures', asked), call('AdminService/GetCluster')]);
     // An answer for a previous filter may arrive late.
     if (asked !== filter) return;
-    if (isNew && asked.text && failures.length === 1) opened.add(keyOf(failures[0]));
+    if (isNew && asked.text && listed.failures.length === 1) opened.add(keyOf(listed.failures[0]));
     isNew = false;
-    redraw(list,
-      missingNodeIds.map((node) => h('p', { class: 'bad' }, `Node ${node} does not respond. Its failures are missing.`)),
-      failureList(failures, opened, emptyText(asked)), leftOut(['inspect']));
+    redraw(list, failureList(listed, cluster, opened, noMatchText(asked)), leftOut(['inspect']));
   };
   const search = onSubmit((values) => {
     filter = Object.fromEntries(Object.entries(values).map(([name, value]) => [name, value.trim()]));

@@ -30,7 +30,8 @@ import { refreshEndpoints } from './endpoints.js';
  * @property {Stage[]} stages
  * @property {Problem[]} problems
  * @property {Cluster} [cluster] Absent without the permission `inspect`.
- * @property {number[]} missingNodeIds
+ * @property {number[]} missingNodeIds The nodes that have not sent their counts.
+ * @property {number[]} nodesWithoutFailures The nodes that have not sent their failures.
  * @property {boolean} hasDeployments False until they are loaded.
  */
 
@@ -99,16 +100,18 @@ export function problemsOf(nodes) {
 /** @param {string} apiId */
 async function inspect(apiId) {
   const inspected = await Promise.all([call('AdminService/ListApis'), loadCluster()]).catch(ifDenied(undefined));
-  if (!inspected) return { served: [], failures: [], missingNodeIds: [] };
+  if (!inspected) return { served: [], failures: [], missingNodeIds: [], nodesWithoutFailures: [] };
   const [listed, cluster] = inspected;
   const served = listed.apis.filter((api) => !apiId || api.apiId === apiId);
   const needsFailures = served.some(({ stages }) => apiId || stages.some(isFailing));
-  const { failures } = needsFailures ? await call('AdminService/ListFailures', { apiId }) : { failures: [] };
-  return { served, cluster, failures, missingNodeIds: listed.missingNodeIds };
+  const { failures, missingNodeIds } = needsFailures
+    ? await call('AdminService/ListFailures', { apiId })
+    : { failures: [], missingNodeIds: [] };
+  return { served, cluster, failures, missingNodeIds: listed.missingNodeIds, nodesWithoutFailures: missingNodeIds };
 }
 
 /** @type {(inspected: Awaited<ReturnType<typeof inspect>>, deployed?: DeployedApi[]) => Overview} */
-const join = ({ served, cluster, failures, missingNodeIds }, deployed) => {
+const join = ({ served, cluster, failures, missingNodeIds, nodesWithoutFailures }, deployed) => {
   const nodes = cluster?.nodes ?? [];
   const problems = problemsOf(nodes);
   const apiIds = new Set([...served, ...(deployed ?? [])].map(({ apiId }) => apiId));
@@ -136,7 +139,7 @@ const join = ({ served, cluster, failures, missingNodeIds }, deployed) => {
       failures: failures.filter((failure) => failure.apiId === apiId && failure.stage === name),
     }));
   });
-  return { stages, problems, cluster, missingNodeIds, hasDeployments: deployed !== undefined };
+  return { stages, problems, cluster, missingNodeIds, nodesWithoutFailures, hasDeployments: deployed !== undefined };
 };
 
 /**

@@ -1,8 +1,9 @@
 // @ts-check
-// A node keeps its counts in memory, so they end with its process. This finds the part of a chart
-// that lacks such counts, and the departures and restarts that explain it.
+// A node keeps its counts and failures in memory, so they end with its process. This finds the part
+// of a chart or a list that lacks them, and the departures and restarts that explain it.
 
 import { timeOf } from './charts.js';
+import { ago } from './dom.js';
 
 /** @import { Mark } from './charts.js' */
 /** @import { Cluster, Departure } from './proto.js' */
@@ -33,6 +34,24 @@ export function departuresOf({ nodes }) {
 }
 
 /**
+ * The departures and restarts of nodes. The oldest is first.
+ * @param {Cluster} cluster
+ */
+function eventsOf(cluster) {
+  const nowMs = Date.now();
+  // The first process of a node has no earlier counts to lose.
+  const restarted = cluster.nodes.filter(({ uptimeMs, incarnation }) => uptimeMs > 0 && incarnation !== 1);
+  return [
+    ...departuresOf(cluster).map(({ nodeId, atMs, wasDrained }) => ({
+      nodeId,
+      atMs,
+      what: wasDrained ? 'was shut down' : 'dropped out',
+    })),
+    ...restarted.map(({ nodeId, uptimeMs }) => ({ nodeId, atMs: nowMs - uptimeMs, what: 'started' })),
+  ].sort((one, other) => one.atMs - other.atMs);
+}
+
+/**
  * Undefined if the counts since `startMs` are complete.
  * @param {Cluster} cluster
  * @param {number} startMs
@@ -40,20 +59,8 @@ export function departuresOf({ nodes }) {
  * @returns {Gap | undefined}
  */
 export function gapSince(cluster, startMs, missingNodeIds = []) {
-  const nowMs = Date.now();
+  const events = eventsOf(cluster).filter(({ atMs }) => atMs > startMs);
   const departures = departuresOf(cluster);
-  // The first process of a node has no earlier counts to lose.
-  const restarted = cluster.nodes.filter(({ uptimeMs, incarnation }) => uptimeMs > 0 && incarnation !== 1);
-  const events = [
-    ...departures.map(({ nodeId, atMs, wasDrained }) => ({
-      nodeId,
-      atMs,
-      what: wasDrained ? 'was shut down' : 'dropped out',
-    })),
-    ...restarted.map(({ nodeId, uptimeMs }) => ({ nodeId, atMs: nowMs - uptimeMs, what: 'started' })),
-  ]
-    .filter(({ atMs }) => atMs > startMs)
-    .sort((one, other) => one.atMs - other.atMs);
 
   // A node that has left has no new traffic, but one that only does not respond may have some.
   const unreachable = cluster.nodes
@@ -79,6 +86,18 @@ export function gapSince(cluster, startMs, missingNodeIds = []) {
     marks,
     note: `${lines.join('. ')}.`,
   };
+}
+
+/**
+ * A note for a list of failures, with the latest event of each node. Empty if no node has stopped.
+ * @param {Cluster} cluster
+ */
+export function lostFailuresNote(cluster) {
+  const events = eventsOf(cluster);
+  const latest = events.filter((event) => event === events.findLast(({ nodeId }) => nodeId === event.nodeId));
+  if (!latest.length) return '';
+  const lines = latest.slice(-EVENTS_NAMED_MAX).map(({ nodeId, atMs, what }) => `Node ${nodeId} ${what} ${ago(atMs)}.`);
+  return `Earlier failures may be missing, because a node loses its failures when it stops. ${lines.join(' ')}`;
 }
 
 /**

@@ -221,7 +221,11 @@ class StagePage {
           failures.length > FAILURES_SHOWN &&
             h('a', { id: 'all-failures', href: failuresAddress(stage) }, `Show all ${failures.length}`),
         ),
-        failureList(failures.slice(0, FAILURES_SHOWN), this.#opened, 'Nothing has failed since the nodes started.'),
+        failureList(
+          { failures: failures.slice(0, FAILURES_SHOWN), missingNodeIds: this.#overview?.nodesWithoutFailures },
+          this.#overview?.cluster,
+          this.#opened,
+        ),
       ],
       !!deployed && !!deployedApi && [caption('Deployments'), history(deployedApi, deployed)],
       this.#definitionPart(),

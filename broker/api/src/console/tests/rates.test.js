@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { seriesOf } from '../page/rates.js';
-import { gapSince, wasShutDown } from '../page/restarts.js';
+import { gapSince, lostFailuresNote, wasShutDown } from '../page/restarts.js';
 import { percentileOf } from '../page/traffic.js';
 
 const NOW_MS = 10_000_000;
@@ -51,6 +51,15 @@ test('a removed node has one mark, at the time when it was first missed', () => 
   const { untilMs, marks } = gapSince({ nodes, runs: [] }, START_MS);
   assert.equal(untilMs, NOW_MS - 9000);
   assert.match(marks.map(({ text }) => text).join(), /^Node 2 was shut down at [\d:]+$/);
+});
+
+test('a list of failures names the latest stop or restart of each node, however old', () => {
+  assert.equal(lostFailuresNote({ nodes: [running(0)], runs: [] }), '');
+  const nodes = [
+    running(0, { departures: [departure(1, 7_300_000, true), departure(2, 9000, false)] }),
+    running(1, { incarnation: 2, uptimeMs: 7_200_000 }),
+  ];
+  assert.match(lostFailuresNote({ nodes, runs: [] }), /stops\. Node 1 started 2 h ago\. Node 2 dropped out 9 s ago\.$/);
 });
 
 test('a node that does not respond leaves a gap until now, unless it has left', () => {
