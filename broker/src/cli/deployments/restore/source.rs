@@ -33,7 +33,6 @@ struct ExportKind {
     cluster_id: String,
     has_term: bool,
     has_stages: bool,
-    has_bans: bool,
     is_complete: bool,
 }
 
@@ -58,14 +57,16 @@ impl<'a> Sources<'a> {
             }
         }
 
-        // Scheduled exports go on after a loss, and then show the new cluster before its restore.
-        let is_useful = |export: &Export| {
-            let is_own = export.cluster_id() == cluster_id(cluster);
-            !export.stages.is_empty() || (!export.bans.is_empty() && !is_own)
+        let usefulness = |export: &Export| {
+            let has_stages = !export.stages.is_empty();
+            // Scheduled exports go on after a loss, and show the new cluster before its restore.
+            let has_past = has_stages || export.cluster_id() != cluster_id(cluster);
+            let has_wanted_api = has_stages && api_id.is_some();
+            (has_wanted_api, has_past)
         };
         let mut candidates = self.newest.into_values().collect::<Vec<_>>();
         let newest = candidates.iter().enumerate().max_by(|(_, (_, left)), (_, (_, right))| {
-            let by_use = is_useful(left).cmp(&is_useful(right));
+            let by_use = usefulness(left).cmp(&usefulness(right));
             let by_completeness = left.omissions.is_empty().cmp(&right.omissions.is_empty());
             by_use.then_with(|| left.compare_age(right)).then(by_completeness)
         });
@@ -80,8 +81,7 @@ impl<'a> Sources<'a> {
         if let Some(api_id) = api_id
             && export.is_empty()
         {
-            let message =
-                format!("--api-id {api_id:?}: no export has a stage or a ban of this API");
+            let message = format!("--api-id {api_id:?}: there is no stage or ban to restore");
             return Err(fail(Exit::Usage, &message, None));
         }
         warn_of_other_stages(&export, &candidates);
@@ -106,7 +106,6 @@ impl<'a> Sources<'a> {
             cluster_id: export.cluster_id().to_owned(),
             has_term: export.origin.as_ref().is_some_and(|origin| origin.log_term.is_some()),
             has_stages: !export.stages.is_empty(),
-            has_bans: !export.bans.is_empty(),
             is_complete: export.omissions.is_empty(),
         };
         if self.newest.get(&kind).is_none_or(|(_, known)| export.compare_age(known).is_gt()) {
