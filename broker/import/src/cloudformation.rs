@@ -87,6 +87,9 @@ pub(super) fn resources(
     // Lambda functions are read last, so that no stand-in (a made-up value for local runs) reaches
     // the definition.
     state.stand_ins.set(Some(stand_ins::for_reference));
+    for stack in &all_stacks {
+        stack.forget_export_names();
+    }
     for evaluator in enabled {
         lambdas.extend(lambda::from_stack(evaluator, templates[evaluator.stack.instance.file]));
     }
@@ -164,15 +167,16 @@ fn replace_deployed_ids(stacks: &[Stack<'_>], resources: &mut [Resource]) {
         for (id, key) in &stack.keys {
             // The user supplies the deployed ID as a parameter with the resource's name in the
             // template.
-            if let Some(deployed_id) = stack.parameters.get(*id) {
-                keys.insert(deployed_id.as_str(), key.as_str());
+            if let Some(deployed_id) = stack.parameters.peek(id) {
+                keys.insert(deployed_id.peek(), (deployed_id, key.as_str()));
             }
         }
     }
 
     for resource in resources {
         for name in ["api_id", "authorizer_id"] {
-            if let Some(key) = resource.text(name).and_then(|id| keys.get(id)).copied() {
+            if let Some(&(deployed_id, key)) = resource.text(name).and_then(|id| keys.get(id)) {
+                deployed_id.use_value();
                 resource.properties.insert(name.to_owned(), key.into());
             }
         }

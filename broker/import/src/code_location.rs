@@ -3,7 +3,6 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::Parameters;
 use crate::gaps::gap_reason;
 use crate::lambda::ImportedFunction;
 use crate::shell::{quoted, shortened};
@@ -15,6 +14,12 @@ const BOOTSTRAP: &str = "bootstrap";
 /// The advice for a function whose code was not found.
 const CODE_PARAMETER_ADVICE: &str =
     "add --parameter 'FUNCTION.Code=FOLDER', or '*.Code=FOLDER' for all";
+/// The advice for a function that `posthorn dev` cannot start by itself.
+const OTHER_RUNTIME_ADVICE: &str = "Add a --function with an executable that starts the language's \
+    runtime client, or use --lambda-endpoint: see \"Functions in other languages\" in the guide \
+    \"Moving from API Gateway\"";
+/// The first version of Lambda's runtime for Node.js that has no callbacks.
+const NODE_WITHOUT_CALLBACKS: u32 = 24;
 
 /// The place of a function's code, and what else `posthorn dev` needs to run it.
 #[derive(Default)]
@@ -45,21 +50,22 @@ pub fn java_client_command() -> String {
     format!("mvn dependency:get -Dartifact={client}:{JAVA_CLIENT_VERSION}")
 }
 
-/// Finds a function's code. `given` has the user's `--parameter` values, which may name the place.
-/// The error says why the function cannot run, and what to do.
+/// Finds a function's code. The error says why the function cannot run, and what to do.
 pub(super) fn locate(
     function: &ImportedFunction,
-    given: &Parameters,
     exists: &dyn Fn(&Path) -> bool,
 ) -> Result<CodeLocation, String> {
-    let ImportedFunction { name, handler, runtime, .. } = function;
+    let ImportedFunction { handler, runtime, .. } = function;
+    if function.is_image {
+        return Err(format!("it is a container image. {OTHER_RUNTIME_ADVICE}"));
+    }
     // The handler or the runtime may be a *gap*: a value that only the deployed stack knows.
     if let Some(why) = gap_reason(&format!("{handler}{runtime}").into()) {
         return Err(why.to_owned());
     }
 
-    let places = match given.get(&format!("{name}.Code")).or(given.get("*.Code")) {
-        Some(place) => vec![place.into()],
+    let places = match &function.chosen_place {
+        Some(place) => vec![place.use_value().into()],
         None if function.is_inline => Vec::new(),
         None => function.places.clone(),
     };
@@ -67,8 +73,14 @@ pub(super) fn locate(
 
     // A script's handler is `module.function`.
     let module = handler.rsplit_once('.').map_or("", |(module, _)| module);
-    if runtime.starts_with("nodejs") {
-        search.script(module, &[".js", ".mjs", ".cjs", "/index.js"])
+    if let Some(version) = runtime.strip_prefix("nodejs") {
+        let mut location = search.script(module, &[".js", ".mjs", ".cjs", "/index.js"])?;
+        // Without this variable of Lambda's, `posthorn dev` follows the current runtime.
+        let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
+        if major.is_some_and(|major| major < NODE_WITHOUT_CALLBACKS) {
+            location.variables.push(format!("AWS_EXECUTION_ENV=AWS_Lambda_{runtime}"));
+        }
+        Ok(location)
     } else if runtime.starts_with("python") {
         search.script(&module.trim_start_matches("./").replace('.', "/"), &[".py", "/__init__.py"])
     } else if runtime.starts_with("java") {
@@ -79,11 +91,7 @@ pub(super) fn locate(
         search.executable(BOOTSTRAP)
     } else {
         let what = if runtime.is_empty() { "a function that names none" } else { runtime };
-        Err(format!(
-            "`posthorn dev` has no runtime for {what}. Add a --function with an executable that \
-             starts the language's runtime client, or use --lambda-endpoint: see \"Functions in \
-             other languages\" in the guide \"Moving from API Gateway\""
-        ))
+        Err(format!("`posthorn dev` has no runtime for {what}. {OTHER_RUNTIME_ADVICE}"))
     }
 }
 

@@ -8,7 +8,7 @@
 //! Invariant: settings of API Gateway that Posthorn rejects are omitted, with a warning that says
 //! why it matters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use posthorn_api_gateway::access_log::{AccessLogFormat, FormatError};
 use serde_json::{Map, Value, json};
@@ -16,6 +16,7 @@ use serde_json::{Map, Value, json};
 use crate::functions::text_of;
 use crate::gaps::gap_reason;
 use crate::omissions::OmittedConnect;
+use crate::resource_index::ResourceIndex;
 use crate::{Application, Conversion, ImportError, Note, Notes, Resource, ResourceKind};
 
 const CONNECT: &str = "$connect";
@@ -30,6 +31,7 @@ const DESCRIPTIVE_PROPERTIES: &[&str] = &["description", "name", "operation_name
 /// Converts resources to an API definition, and collects warnings and errors on the way.
 pub(super) struct DefinitionBuilder<'a> {
     resources: &'a [Resource],
+    pub(super) index: &'a ResourceIndex<'a>,
     warnings: Vec<Note>,
     errors: Vec<Note>,
 }
@@ -41,8 +43,9 @@ pub(super) fn convert(
     application: Application,
     notes: Notes,
 ) -> Result<Conversion, ImportError> {
+    let index = &ResourceIndex::new(resources);
     let mut builder =
-        DefinitionBuilder { resources, warnings: notes.warnings, errors: notes.errors };
+        DefinitionBuilder { resources, index, warnings: notes.warnings, errors: notes.errors };
     let mut apis = Map::new();
     for api in resources.iter().filter(|resource| resource.kind == ResourceKind::Api) {
         let protocol = builder.required_text(api, "protocol_type");
@@ -90,24 +93,6 @@ impl<'a> DefinitionBuilder<'a> {
     /// Adds a warning about a property of a resource.
     pub(super) fn warn(&mut self, resource: &Resource, property: &str, text: impl Into<String>) {
         self.warnings.push(Note::new(&resource.address, property, text));
-    }
-
-    /// Returns the resources of one kind whose `property` contains the ID of `parent`.
-    pub(super) fn children(
-        &self,
-        kind: ResourceKind,
-        property: &'static str,
-        parent: &'a Resource,
-    ) -> impl Iterator<Item = &'a Resource> + use<'a> {
-        let resources = self.resources.iter().filter(move |resource| resource.kind == kind);
-        resources.filter(move |resource| resource.text(property) == Some(&parent.id))
-    }
-
-    /// Whether a `$connect` route has this target.
-    pub(super) fn is_target_of_connect(&self, target: &str) -> bool {
-        let mut routes =
-            self.resources.iter().filter(|route| route.text("route_key") == Some(CONNECT));
-        routes.any(|route| route.text("target") == Some(target))
     }
 
     /// Copies those of the named properties that the resource has. A value that cannot be resolved
@@ -162,13 +147,13 @@ impl<'a> DefinitionBuilder<'a> {
         let models = self.models(api);
         let (routes, replying_integrations) = self.routes(api, &models);
         let mut integrations = Map::new();
-        for integration in self.children(ResourceKind::Integration, "api_id", api) {
-            let sends_replies = replying_integrations.contains(&&*integration.key);
+        for integration in self.index.children(ResourceKind::Integration, api) {
+            let sends_replies = replying_integrations.contains(&*integration.key);
             integrations
                 .insert(integration.key.clone(), self.integration(integration, sends_replies));
         }
         let mut authorizers = Map::new();
-        for authorizer in self.children(ResourceKind::Authorizer, "api_id", api) {
+        for authorizer in self.index.children(ResourceKind::Authorizer, api) {
             authorizers.insert(authorizer.key.clone(), self.authorizer(authorizer));
         }
         let stages = self.stages(api, &routes);
@@ -188,9 +173,8 @@ impl<'a> DefinitionBuilder<'a> {
     }
 
     fn models(&mut self, api: &'a Resource) -> Map<String, Value> {
-        let models: Vec<_> = self.children(ResourceKind::Model, "api_id", api).collect();
         let mut definitions = Map::new();
-        for model in models {
+        for model in self.index.children(ResourceKind::Model, api) {
             let Some(name) = self.required_text(model, "name") else { continue };
             let mut definition = self.copy_properties(model, &["description", "schema"]);
             // Terraform stores the schema as text.
@@ -208,11 +192,10 @@ impl<'a> DefinitionBuilder<'a> {
         &mut self,
         api: &'a Resource,
         models: &Map<String, Value>,
-    ) -> (Map<String, Value>, Vec<&'a str>) {
-        let routes: Vec<_> = self.children(ResourceKind::Route, "api_id", api).collect();
+    ) -> (Map<String, Value>, BTreeSet<&'a str>) {
         let mut definitions = Map::new();
-        let mut replying_integrations = Vec::new();
-        for route in routes {
+        let mut replying_integrations = BTreeSet::new();
+        for route in self.index.children(ResourceKind::Route, api) {
             let Some(key) = self.required_text(route, "route_key") else { continue };
             let integration = self.target_integration(route);
             let is_message_route = key != CONNECT && key != DISCONNECT;
@@ -227,8 +210,7 @@ impl<'a> DefinitionBuilder<'a> {
                 _ => self.message_route(route, models),
             };
 
-            let response_count =
-                self.children(ResourceKind::RouteResponse, "route_id", route).count();
+            let response_count = self.index.children(ResourceKind::RouteResponse, route).len();
             let expression_property = "route_response_selection_expression";
             // On a two-way route, the client gets the backend's reply.
             let is_two_way = is_message_route && response_count > 0;
@@ -244,7 +226,7 @@ impl<'a> DefinitionBuilder<'a> {
                     .insert("target".into(), format!("integrations/{}", integration.key).into());
                 // The response to `$connect` decides the handshake, so it also reaches the client.
                 if is_two_way || key == CONNECT {
-                    replying_integrations.push(&*integration.key);
+                    replying_integrations.insert(&*integration.key);
                 }
             }
             if definitions.insert(key, definition.into()).is_some() {
@@ -256,13 +238,12 @@ impl<'a> DefinitionBuilder<'a> {
     }
 
     /// Returns the integration of a route. A target that is not in the files is an error.
-    fn target_integration(&mut self, route: &Resource) -> Option<&'a Resource> {
-        let target = self.copy_properties(route, &["target"]).remove("target")?;
-        let id = target.as_str().and_then(|target| target.strip_prefix("integrations/"));
-        let found = self.resources.iter().find(|resource| {
-            resource.kind == ResourceKind::Integration
-                && Some(&*resource.id) == id
-                && resource.text("api_id") == route.text("api_id")
+    fn target_integration(&mut self, route: &'a Resource) -> Option<&'a Resource> {
+        self.copy_properties(route, &["target"]).remove("target")?;
+        let id = route.text("target").and_then(|target| target.strip_prefix("integrations/"));
+        let found = id.and_then(|id| {
+            let mut candidates = self.index.with_id(ResourceKind::Integration, id).iter().copied();
+            candidates.find(|integration| integration.text("api_id") == route.text("api_id"))
         });
         if found.is_none() {
             let text = "is not an integration of this API in this file";
@@ -305,10 +286,7 @@ impl<'a> DefinitionBuilder<'a> {
 
     /// Returns the key of the authorizer with this ID. If there is none, records an error.
     fn authorizer_key(&mut self, route: &Resource, id: &str) -> Value {
-        let found = self
-            .resources
-            .iter()
-            .find(|resource| resource.kind == ResourceKind::Authorizer && resource.id == id);
+        let found = self.index.with_id(ResourceKind::Authorizer, id).first();
         if found.is_none() {
             let text = "this authorizer is not in the file: without it, everyone could connect";
             self.errors.push(Note::new(&route.address, "authorizer_id", text));
@@ -336,8 +314,8 @@ impl<'a> DefinitionBuilder<'a> {
         // ID by the name.
         for model in request_models.values_mut().filter(|name| !models.contains_key(&text_of(name)))
         {
-            let resource =
-                self.resources.iter().find(|resource| Some(&*resource.id) == model.as_str());
+            let id = text_of(model);
+            let resource = self.index.with_id(ResourceKind::Model, &id).first();
             if let Some(name) = resource.and_then(|resource| resource.text("name")) {
                 *model = name.into();
             }
@@ -348,16 +326,14 @@ impl<'a> DefinitionBuilder<'a> {
     /// Converts the API's stages (its instances, such as `prod` and `test`). An API without a stage
     /// gets the stage `prod`.
     fn stages(&mut self, api: &'a Resource, routes: &Map<String, Value>) -> Map<String, Value> {
-        let stages: Vec<_> = self.children(ResourceKind::Stage, "api_id", api).collect();
         let mut definitions = Map::new();
-        for stage in stages {
+        for stage in self.index.children(ResourceKind::Stage, api) {
             if let Some(name) = self.required_text(stage, "stage_name") {
                 definitions.insert(name, self.stage(stage, routes).into());
             }
         }
 
-        let deployments: Vec<_> = self.children(ResourceKind::Deployment, "api_id", api).collect();
-        for deployment in deployments {
+        for deployment in self.index.children(ResourceKind::Deployment, api) {
             // The deployment creates a stage of this name.
             if let Some(name) =
                 self.copy_properties(deployment, &["stage_name"]).remove("stage_name")
@@ -448,8 +424,7 @@ impl<'a> DefinitionBuilder<'a> {
         apis: &Map<String, Value>,
     ) -> Option<(String, Value)> {
         let id = mapping.text("api_id")?;
-        let api =
-            self.resources.iter().find(|api| api.kind == ResourceKind::Api && api.id == id)?;
+        let api = self.index.with_id(ResourceKind::Api, id).first()?;
         let stages = apis.get(&api.key)?["stages"].as_object()?;
         let name = self.required_text(mapping, "domain_name")?;
         let stage = self.required_text(mapping, "stage")?;
@@ -469,10 +444,9 @@ impl<'a> DefinitionBuilder<'a> {
     /// Reports the `$connect` routes that are in no API. `omitted` has those that did not even
     /// become resources.
     fn report_omitted_connects(&mut self, mut omitted: Vec<OmittedConnect>) {
-        let apis = self.resources.iter().filter(|resource| resource.kind == ResourceKind::Api);
         for route in self.resources {
             let why = match route.text("api_id") {
-                Some(id) if apis.clone().any(|api| api.id == id) => continue,
+                Some(id) if self.index.contains(ResourceKind::Api, id) => continue,
                 // An unknown ID has already been reported as an error.
                 Some(id) if gap_reason(&id.into()).is_some() => continue,
                 Some(id) => format!(
@@ -492,28 +466,22 @@ impl<'a> DefinitionBuilder<'a> {
     /// Reports resources whose parent is missing. A resource whose API is not in the file is
     /// omitted with a warning. If only its route or integration is missing, that is an error.
     fn report_orphans(&mut self) {
-        let resources = self.resources;
-        let is_known_api =
-            |id| resources.iter().any(|other| other.kind == ResourceKind::Api && other.id == id);
-        for resource in resources.iter().filter(|other| other.kind != ResourceKind::Api) {
+        for resource in self.resources.iter().filter(|other| other.kind != ResourceKind::Api) {
             // An ID that cannot be resolved may be that of an API in this file, so a warning is not
             // enough. `copy_properties` then records an error, and returns an empty map.
             if let Some(id) = resource.text("api_id")
                 && !self.copy_properties(resource, &["api_id"]).is_empty()
-                && !is_known_api(id)
+                && !self.index.contains(ResourceKind::Api, id)
             {
                 let text = "is omitted: its API is not in this file";
                 self.warnings.push(Note::new(&resource.address, "api_id", text));
                 continue;
             }
 
-            let (parent_property, kind) = match resource.kind {
-                ResourceKind::RouteResponse => ("route_id", ResourceKind::Route),
-                ResourceKind::IntegrationResponse => ("integration_id", ResourceKind::Integration),
-                _ => continue,
-            };
-            if let Some(id) = self.required_text(resource, parent_property)
-                && !resources.iter().any(|other| other.kind == kind && other.id == id)
+            let (parent_property, kind) = resource.kind.parent();
+            if kind != ResourceKind::Api
+                && let Some(id) = self.required_text(resource, parent_property)
+                && !self.index.contains(kind, &id)
             {
                 self.errors.push(Note::new(
                     &resource.address,

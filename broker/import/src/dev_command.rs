@@ -4,7 +4,7 @@
 //! Addresses and IDs of the API in these variables are replaced by the local ones. Variables that
 //! are secret or unknown are left out, with a warning. An unknown value is called a *gap*.
 //!
-//! Invariant: if the files name any handler, each function that an API invokes is in the command or
+//! Invariant: if the files name any code, each function that a stage invokes is in the command or
 //! in a warning. So is each variable of a function in the command. The nodes and the functions get
 //! the same region, account and API IDs.
 
@@ -25,6 +25,8 @@ use crate::{Parameters, stand_ins};
 
 /// The default base port of `posthorn dev`.
 const BASE_PORT: &str = "8080";
+/// The beginning of a reference to a stage's variable.
+const STAGE_VARIABLE: &str = "${stageVariables.";
 /// The positions of the region and the account in an ARN, which is
 /// `arn:partition:service:region:account:resource`.
 const ARN_REGION: usize = 3;
@@ -54,7 +56,7 @@ pub struct DevCommand<'a> {
     /// The functions that can run, by name.
     functions: BTreeMap<&'a str, FunctionOptions>,
     /// The names of the affected functions, by the warning's text.
-    warnings: BTreeMap<String, Vec<&'a str>>,
+    warnings: BTreeMap<String, Vec<String>>,
     /// Whether a variable contains a node's address, so that the command must fix the port.
     uses_node_address: bool,
 }
@@ -84,21 +86,25 @@ impl<'a> DevCommand<'a> {
             uses_node_address: false,
         };
 
-        // A function with a custom runtime (`provided…`) has code even without a handler.
+        // An image or a custom runtime (`provided…`) has code even without a handler.
         let names_any_code = application.functions.iter().any(|function| {
-            !function.handler.is_empty() || function.runtime.starts_with("provided")
+            !function.handler.is_empty()
+                || function.is_image
+                || function.runtime.starts_with("provided")
         });
         if !names_any_code {
             return command;
         }
 
-        for name in invoked_by(definition) {
-            let function = application.functions.iter().find(|function| function.name == name);
-            let Some(function) = function else {
+        // Of functions with the same name, the first counts.
+        let by_name = application.functions.iter().rev().map(|function| (&function.name, function));
+        let by_name: BTreeMap<_, _> = by_name.collect();
+        for name in &invoked_by(definition) {
+            let Some(function) = by_name.get(name) else {
                 command.warn(name, "cannot run locally: the files do not define it".to_owned());
                 continue;
             };
-            match locate(function, &application.parameters, exists) {
+            match locate(function, exists) {
                 Ok(location) => {
                     let layers = command.find_layers(function, exists);
                     command.add_function(function, location, layers);
@@ -107,6 +113,12 @@ impl<'a> DevCommand<'a> {
             }
         }
         command
+    }
+
+    /// Whether a parameter with this name may be meant for the command. It is then still unused
+    /// after the conversion.
+    pub fn may_use(parameter: &str) -> bool {
+        [".Code", "AWS::Region", "AWS::AccountId"].iter().any(|end| parameter.ends_with(end))
     }
 
     pub fn warnings(&self) -> impl Iterator<Item = String> {
@@ -223,7 +235,8 @@ impl<'a> DevCommand<'a> {
         if let Some(why) = gap_reason(&function.variables)
             && function.variables.is_string()
         {
-            self.warn(name, format!("runs locally without its variables: {why}"));
+            let text = format!("needs --env KEY=VALUE for each of its variables, because {why}");
+            self.warn(name, text);
         }
 
         let mut variables = BTreeSet::from_iter(location.variables);
@@ -271,8 +284,8 @@ impl<'a> DevCommand<'a> {
         fields.join(":")
     }
 
-    fn warn(&mut self, function: &'a str, text: String) {
-        self.warnings.entry(text).or_default().push(function);
+    fn warn(&mut self, function: &str, text: String) {
+        self.warnings.entry(text).or_default().push(function.to_owned());
     }
 
     /// Replaces the host of an imported API by that of the first node. Returns `None` if the value
@@ -307,22 +320,44 @@ impl<'a> DevCommand<'a> {
 
 /// Returns the names of the functions that a definition invokes, as nodes use them at a local
 /// endpoint: without region, account and alias.
-fn invoked_by(definition: &Value) -> BTreeSet<&str> {
+fn invoked_by(definition: &Value) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for api in values_of(&definition["apis"]) {
         for caller in values_of(&api["integrations"]).chain(values_of(&api["authorizers"])) {
             let uri = caller.get("integration_uri").or(caller.get("authorizer_uri"));
             let Some(uri) = uri.and_then(Value::as_str) else { continue };
-            let name_and_alias = match uri.split_once("function:") {
-                Some((_, rest)) => rest,
-                // The target is another AWS service, or an HTTP backend.
-                None if uri.starts_with("arn:") || uri.contains('/') => continue,
-                None => uri,
-            };
-            names.extend(name_and_alias.split(':').next());
+            if !uri.contains(STAGE_VARIABLE) {
+                names.extend(function_in(uri));
+                continue;
+            }
+            for stage in values_of(&api["stages"]) {
+                names.extend(function_in(&with_variables(uri, &stage["stage_variables"])));
+            }
         }
     }
     names
+}
+
+/// Replaces each `${stageVariables.NAME}` by its value.
+fn with_variables(uri: &str, variables: &Value) -> String {
+    let mut parts = uri.split(STAGE_VARIABLE);
+    let mut filled = parts.next().unwrap_or_default().to_owned();
+    for (name, rest) in parts.filter_map(|part| part.split_once('}')) {
+        filled += &text_of(&variables[name]);
+        filled += rest;
+    }
+    filled
+}
+
+/// Returns the name of the function that a URI invokes, if any.
+fn function_in(uri: &str) -> Option<String> {
+    let name_and_alias = match uri.split_once(":function:") {
+        Some((_, rest)) => rest,
+        // The target is another AWS service, or an HTTP backend.
+        None if uri.starts_with("arn:") || uri.contains('/') => return None,
+        None => uri,
+    };
+    name_and_alias.split([':', '/']).next().map(str::to_owned)
 }
 
 fn values_of(section: &Value) -> impl Iterator<Item = &Value> {

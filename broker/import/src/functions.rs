@@ -76,6 +76,8 @@ pub(super) struct Stack<'a> {
     resolving: RefCell<Vec<String>>,
     /// The results of the conditions that were evaluated.
     conditions: RefCell<BTreeMap<String, Result<bool, String>>>,
+    /// The logical IDs of the exported outputs by export name, once these are certain.
+    export_ids: RefCell<Option<BTreeMap<String, String>>>,
     /// Lambda functions whose names only the deployed stack knows. Their logical IDs are used
     /// instead.
     pub(super) unnamed_functions: RefCell<BTreeSet<String>>,
@@ -107,8 +109,14 @@ impl<'a> Stack<'a> {
             keys: BTreeMap::new(),
             resolving: RefCell::default(),
             conditions: RefCell::default(),
+            export_ids: RefCell::default(),
             unnamed_functions: RefCell::default(),
         }
+    }
+
+    /// Lets the names of exports be evaluated again, because stand-ins can change them.
+    pub(super) fn forget_export_names(&self) {
+        self.export_ids.take();
     }
 
     /// Gives each API Gateway resource a unique key. `taken` has the keys of earlier stacks, which
@@ -213,10 +221,26 @@ impl<'a> StackEvaluator<'a> {
 
         // Forget the cached conditions that were unknown, in this stack and those above it. They
         // may only have failed because imports are not evaluated while exports are named.
+        let mut are_certain = true;
         for evaluator in std::iter::successors(Some(*self), |child| Some(child.parent()?.0)) {
-            evaluator.stack.conditions.borrow_mut().retain(|_, holds| holds.is_ok());
+            let mut conditions = evaluator.stack.conditions.borrow_mut();
+            are_certain &= conditions.values().all(Result::is_ok);
+            conditions.retain(|_, holds| holds.is_ok());
+        }
+        if are_certain {
+            let ids = exports.iter().rev().map(|(id, name)| (text_of(name), (*id).to_owned()));
+            self.stack.export_ids.replace(Some(ids.collect()));
         }
         exports
+    }
+
+    /// Returns the logical ID of the output that the stack exports under this name.
+    fn export_id(&self, name: &str) -> Option<String> {
+        if let Some(ids) = &*self.stack.export_ids.borrow() {
+            return ids.get(name).cloned();
+        }
+        let (id, _) = self.exports().into_iter().find(|(_, export)| *export == *name)?;
+        Some(id.to_owned())
     }
 
     fn evaluate_export_names(&self) -> Vec<(&'a str, Value)> {
@@ -236,15 +260,14 @@ impl<'a> StackEvaluator<'a> {
     /// Evaluates `Fn::ImportValue`.
     fn import(&self, name: &str) -> Value {
         if let Some(value) = self.stack.parameters.get(name) {
-            return value.as_str().into();
+            return value.into();
         }
 
         // The name of an export cannot depend on another export.
         let stacks = if self.state.is_naming_exports.get() { &[] } else { self.all_stacks };
         let mut exported = stacks.iter().filter_map(|stack| {
             let other = StackEvaluator { stack, ..*self };
-            let (id, _) = other.exports().into_iter().find(|(_, export)| *export == *name)?;
-            Some(other.output(id))
+            Some(other.output(&other.export_id(name)?))
         });
         match (exported.next(), exported.next()) {
             (Some(value), None) => value,
@@ -510,7 +533,7 @@ impl<'a> StackEvaluator<'a> {
     fn attribute(&self, resource: &str, attribute: &str) -> Value {
         let reference = format!("{resource}.{attribute}");
         if let Some(value) = self.stack.parameters.get(&reference) {
-            return value.as_str().into();
+            return value.into();
         }
         if let Some(id) = attribute.strip_prefix("Outputs.")
             && let Some(child) = self.child(resource)
@@ -518,7 +541,19 @@ impl<'a> StackEvaluator<'a> {
             return child.output(id);
         }
 
-        let written = &self.stack.template["Resources"][resource];
+        // `Ref` returns the ARN of an alias. SAM names a function's alias `Function.Alias`, which
+        // has the form of an attribute in `Fn::Sub`.
+        let resources = &self.stack.template["Resources"];
+        let alias = reference.strip_suffix(".AliasArn").unwrap_or(&reference);
+        let is_alias = match alias.strip_suffix(".Alias") {
+            Some(function) => resources[function]["Type"] == "AWS::Serverless::Function",
+            None => resources[alias]["Type"] == "AWS::Lambda::Alias",
+        };
+        if is_alias {
+            return self.reference(alias);
+        }
+
+        let written = &resources[resource];
         match (written["Type"].as_str().unwrap_or_default(), attribute) {
             ("AWS::Lambda::Function" | "AWS::Serverless::Function", "Arn") => {
                 self.function_arn(&text_of(&self.function_name(resource)))
@@ -533,7 +568,7 @@ impl<'a> StackEvaluator<'a> {
             | ("AWS::SNS::Topic", "TopicArn")
             | ("AWS::StepFunctions::StateMachine" | "AWS::Serverless::StateMachine", "Arn") => {
                 match self.stack.parameters.get(resource) {
-                    Some(value) => value.as_str().into(),
+                    Some(value) => value.into(),
                     None => self.stand_in_or_gap(&reference),
                 }
             }
@@ -556,7 +591,7 @@ impl<'a> StackEvaluator<'a> {
     /// logical ID.
     pub(super) fn function_name(&self, id: &str) -> Value {
         if let Some(name) = self.stack.parameters.get(id) {
-            return name.as_str().into();
+            return name.into();
         }
         if let Some(name) = self.property(id, "FunctionName") {
             return name;

@@ -79,7 +79,7 @@ impl<'a> DefinitionBuilder<'a> {
         // Let a Lambda function accept a client even if its reply to `$connect` has no
         // `statusCode`.
         let route_target = format!("integrations/{}", integration.id);
-        if kind == "AWS_PROXY" && self.is_target_of_connect(&route_target) {
+        if kind == "AWS_PROXY" && self.index.is_target_of_connect(&route_target) {
             definition.insert("accept_without_status_code".to_owned(), true.into());
         }
         self.warn_of_unsupported(integration, uri);
@@ -155,9 +155,7 @@ impl<'a> DefinitionBuilder<'a> {
             "template_selection_expression",
         ];
         let mut responses = Map::new();
-        for response in
-            self.children(ResourceKind::IntegrationResponse, "integration_id", integration)
-        {
+        for response in self.index.children(ResourceKind::IntegrationResponse, integration) {
             if let Some(key) = self.required_text(response, "integration_response_key") {
                 responses.insert(key, self.copy_properties(response, &names).into());
             }

@@ -7,14 +7,15 @@
 //! A value that is unknown or secret is replaced by a *gap*: a marker string that contains the
 //! reason.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use crate::ParsedFile;
 use crate::functions::{StackEvaluator, text_of};
 use crate::gaps::{SECRET, gap, gap_reason};
 use crate::pulumi::without_marks;
+use crate::{Parameter, Parameters, ParsedFile};
 
 /// The folders in which projects of the Serverless Framework keep an archive, relative to the
 /// template. The template has only the archive's name.
@@ -40,8 +41,12 @@ pub(super) struct ImportedFunction {
     /// The folders and archives in which the deployment tool may keep the code, with the most
     /// likely first.
     pub(super) places: Vec<PathBuf>,
+    /// The folder or the archive that the user has chosen instead of `places`.
+    pub(super) chosen_place: Option<Parameter>,
     /// Whether the code is inside the template.
     pub(super) is_inline: bool,
+    /// Whether the code is in a container image.
+    pub(super) is_image: bool,
     /// For each layer, the places that may have its content, with the most likely first. The list
     /// is empty for a layer that the files do not define.
     pub(super) layers: Vec<Vec<PathBuf>>,
@@ -66,19 +71,28 @@ pub(super) fn from_stack(
         let code = property("Code");
         let runtime = text_of(&property("Runtime"));
         let places = places_of(resource, &code, &property("CodeUri"), &runtime);
+        let name = text_of(&stack.function_name(id));
         functions.push(ImportedFunction {
-            name: text_of(&stack.function_name(id)),
+            chosen_place: chosen_place(stack.stack.parameters, &name, id),
+            name,
             handler: text_of(&property("Handler")),
             runtime,
             arn: String::new(),
             places: places.iter().map(|place| template.folder.join(place)).collect(),
             is_inline: !code["ZipFile"].is_null() || !property("InlineCode").is_null(),
+            is_image: property("PackageType") == "Image",
             layers: layers_of(stack, template, &resource["Properties"]["Layers"]),
             // If `Environment` as a whole is a gap, keep that gap.
             variables: environment.get("Variables").unwrap_or(&environment).clone(),
         });
     }
     functions
+}
+
+/// Returns the parameter that chooses a function's code. It can name the function as Lambda does,
+/// or by `id`, its name in the file.
+fn chosen_place(given: &Parameters, name: &str, id: &str) -> Option<Parameter> {
+    [name, id, "*"].iter().find_map(|function| given.peek(&format!("{function}.Code"))).cloned()
 }
 
 /// Returns the possible places of each layer in a function's unevaluated property `Layers`.
@@ -157,52 +171,74 @@ pub(super) fn from_terraform(document: &ParsedFile, values: &Value) -> Vec<Impor
     // A plan has the data sources that it has already read in the prior state.
     let prior = resources_in(&document.content["prior_state"]["values"]);
     // An `archive_file` says from which folder Terraform builds a zip file.
-    let archives: Vec<_> = resources
-        .iter()
-        .chain(&prior)
-        .filter(|resource| resource["type"] == "archive_file")
-        .map(|archive| &archive["values"])
-        .collect();
+    let archives =
+        resources.iter().chain(&prior).filter(|resource| resource["type"] == "archive_file");
+    let archives = archives.map(|archive| &archive["values"]);
+    let by_path = index(archives.clone(), "/output_path");
+    let by_hash = index(archives, "/output_base64sha256");
+    let places_of = |values: &Value| {
+        let archive = by_path.get(&text_of(&values["filename"]));
+        let archive = archive.or_else(|| by_hash.get(&text_of(&values["source_code_hash"])));
+        places_of_terraform(values, archive.copied())
+    };
+
+    let of_type = |kind| resources.iter().copied().filter(move |resource| resource["type"] == kind);
+    let layers_by_arn = index(of_type("aws_lambda_layer_version"), "/values/arn");
+    // Only a plan has changes. They say which values are not known before it is applied.
+    let changes =
+        index(document.content["resource_changes"].as_array().into_iter().flatten(), "/address");
 
     let mut functions = Vec::new();
-    for function in resources.iter().filter(|resource| resource["type"] == "aws_lambda_function") {
+    for function in of_type("aws_lambda_function") {
         let values = &function["values"];
         let mut layers = Vec::new();
         for arn in values["layers"].as_array().into_iter().flatten() {
-            let layer = resources.iter().find(|resource| {
-                resource["type"] == "aws_lambda_layer_version" && resource["values"]["arn"] == *arn
-            });
-            let places = layer.map(|layer| places_of_terraform(&layer["values"], &archives));
+            let places = layers_by_arn.get(&text_of(arn)).map(|layer| places_of(&layer["values"]));
             layers.push(places.iter().flatten().map(|place| document.folder.join(place)).collect());
         }
+        let name = text_of(&values["function_name"]);
+        let address = text_of(&function["address"]);
+        let change = changes.get(&address).copied().unwrap_or(&Value::Null);
         functions.push(ImportedFunction {
-            name: text_of(&values["function_name"]),
+            chosen_place: chosen_place(&document.parameters, &name, &address),
+            name,
             arn: text_of(&values["arn"]),
+            is_image: values["package_type"] == "Image",
             layers,
-            variables: variables_of_terraform(&document.content, function),
-            ..from_shared_properties(values, &places_of_terraform(values, &archives), document)
+            variables: variables_of_terraform(function, change),
+            ..from_shared_properties(values, &places_of(values), document)
         });
     }
     functions
 }
 
+/// Returns values by the string that each has at a JSON pointer. Of equal ones, the first counts.
+fn index<'v>(
+    values: impl IntoIterator<Item = &'v Value>,
+    pointer: &str,
+) -> BTreeMap<String, &'v Value> {
+    let mut indexed = BTreeMap::new();
+    for value in values {
+        if let Some(Value::String(key)) = value.pointer(pointer)
+            && !key.is_empty()
+        {
+            indexed.entry(key.clone()).or_insert(value);
+        }
+    }
+    indexed
+}
+
 /// Returns the places of the code of a function or a layer: the folder from which Terraform builds
 /// its archive, if known, and then that archive. `values` has the attributes of the function or
-/// layer, and `archives` those of all `archive_file` resources.
-fn places_of_terraform<'v>(values: &'v Value, archives: &[&'v Value]) -> Vec<&'v Path> {
-    let path = |values: &'v Value, name: &str| {
-        values[name].as_str().filter(|text| !text.is_empty()).map(Path::new)
+/// layer, and `archive` those of the `archive_file` whose output is this code.
+fn places_of_terraform(values: &Value, archive: Option<&Value>) -> Vec<PathBuf> {
+    let path = |values: &Value, name: &str| {
+        values[name].as_str().filter(|text| !text.is_empty()).map(PathBuf::from)
     };
-    // Find the `archive_file` whose output is this code, by its path or by its hash.
-    let archive = archives.iter().find(|archive| {
-        [("output_path", "filename"), ("output_base64sha256", "source_code_hash")]
-            .iter()
-            .any(|(output, input)| archive[output].is_string() && archive[output] == values[input])
-    });
     let mut places = Vec::new();
     if let Some(archive) = archive {
-        places
-            .extend(path(archive, "source_dir").or_else(|| path(archive, "source_file")?.parent()));
+        let folder_of_file = || Some(path(archive, "source_file")?.parent()?.to_owned());
+        places.extend(path(archive, "source_dir").or_else(folder_of_file));
     }
     places.extend(path(values, "filename"));
     places
@@ -220,15 +256,11 @@ fn resources_in(values: &Value) -> Vec<&Value> {
 }
 
 /// Returns a function's environment variables, with gaps for those that are secret or not known
-/// yet. `function` is its entry among the resources.
+/// yet. `function` is its entry among the resources, and `change` that among a plan's changes.
 ///
 /// Terraform reports both cases in separate trees, which have the same shape as the values. A
 /// `true` in such a tree flags the value at that place, which may also be the whole environment.
-fn variables_of_terraform(document: &Value, function: &Value) -> Value {
-    // Only a plan has changes. They say which values are not known before it is applied.
-    let mut changes = document["resource_changes"].as_array().into_iter().flatten();
-    let change =
-        changes.find(|change| change["address"] == function["address"]).unwrap_or(&Value::Null);
+fn variables_of_terraform(function: &Value, change: &Value) -> Value {
     let unknown_flags = &change["change"]["after_unknown"];
     let secret_flags = &function["sensitive_values"];
 
@@ -248,9 +280,10 @@ fn variables_of_terraform(document: &Value, function: &Value) -> Value {
 
         for (name, flag) in variable_flags.as_object().into_iter().flatten() {
             if *flag == true {
-                let mut by_name = variables.as_object().cloned().unwrap_or_default();
-                by_name.insert(name.clone(), gap(why));
-                variables = by_name.into();
+                if !variables.is_object() {
+                    variables = Value::Object(Map::new());
+                }
+                variables[name] = gap(why);
             }
         }
     }
@@ -259,6 +292,7 @@ fn variables_of_terraform(document: &Value, function: &Value) -> Value {
 
 /// Returns the functions among the resources of a Pulumi stack.
 pub(super) fn from_pulumi(document: &ParsedFile, exported: &[Value]) -> Vec<ImportedFunction> {
+    let by_arn = index(exported, "/outputs/arn");
     let mut functions = Vec::new();
     for function in exported {
         // A resource with `delete` only waits for its deletion.
@@ -269,14 +303,18 @@ pub(super) fn from_pulumi(document: &ParsedFile, exported: &[Value]) -> Vec<Impo
         let inputs = &function["inputs"];
         let mut layers = Vec::new();
         for arn in inputs["layers"].as_array().into_iter().flatten() {
-            let layer = exported.iter().find(|resource| resource["outputs"]["arn"] == *arn);
+            let layer = by_arn.get(&text_of(arn));
             let place = layer.and_then(|layer| place_of_pulumi(&layer["inputs"]));
             layers.push(place.iter().map(|place| document.folder.join(place)).collect());
         }
         // Replace each of Pulumi's secrets by a gap.
         let environment = without_marks(&inputs["environment"], |_| gap(SECRET));
+        let name = text_of(function["outputs"].get("name").unwrap_or(&inputs["name"]));
+        let id = function["urn"].as_str().and_then(|urn| urn.rsplit("::").next());
         functions.push(ImportedFunction {
-            name: text_of(function["outputs"].get("name").unwrap_or(&inputs["name"])),
+            chosen_place: chosen_place(&document.parameters, &name, id.unwrap_or(&name)),
+            name,
+            is_image: inputs["packageType"] == "Image",
             arn: text_of(&function["outputs"]["arn"]),
             layers,
             variables: environment.get("variables").unwrap_or(&environment).clone(),
@@ -287,9 +325,9 @@ pub(super) fn from_pulumi(document: &ParsedFile, exported: &[Value]) -> Vec<Impo
 }
 
 /// Returns the folder or the archive with the code of a function or a layer.
-fn place_of_pulumi(inputs: &Value) -> Option<&Path> {
+fn place_of_pulumi(inputs: &Value) -> Option<PathBuf> {
     let code = &inputs["code"];
-    code["path"].as_str().or(code["assets"]["."]["path"].as_str()).map(Path::new)
+    code["path"].as_str().or(code["assets"]["."]["path"].as_str()).map(PathBuf::from)
 }
 
 /// Returns a function with the properties that Terraform and Pulumi share. The paths in `sources`
@@ -297,11 +335,10 @@ fn place_of_pulumi(inputs: &Value) -> Option<&Path> {
 /// folder and the current one are tried.
 fn from_shared_properties(
     values: &Value,
-    sources: &[&Path],
+    sources: &[PathBuf],
     document: &ParsedFile,
 ) -> ImportedFunction {
-    let places =
-        sources.iter().flat_map(|source| [document.folder.join(source), source.to_path_buf()]);
+    let places = sources.iter().flat_map(|source| [document.folder.join(source), source.clone()]);
     ImportedFunction {
         handler: text_of(&values["handler"]),
         runtime: text_of(&values["runtime"]),

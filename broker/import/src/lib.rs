@@ -18,8 +18,10 @@ mod integration;
 mod lambda;
 mod nesting;
 mod omissions;
+mod parameters;
 mod pulumi;
 mod references;
+mod resource_index;
 mod serverless;
 mod shell;
 mod stand_ins;
@@ -39,11 +41,8 @@ use serde_json::{Map, Value};
 pub use crate::code_location::{JAVA_CLIENT_VERSION, java_client_command};
 pub use crate::dev_command::{Application, DevCommand};
 use crate::omissions::OmittedConnect;
+pub use crate::parameters::{Parameter, Parameters};
 use crate::template_parser::ParsedValue;
-
-/// Values that the user supplies for references that a file cannot resolve itself: parameters of a
-/// template, or values that only the deployed stack knows. The key is the text of the reference.
-pub type Parameters = BTreeMap<String, String>;
 
 /// A file to convert.
 pub struct InputFile {
@@ -181,6 +180,15 @@ impl ResourceKind {
             _ => return None,
         })
     }
+
+    /// Returns the property by which such a resource names its parent, and the parent's kind.
+    fn parent(self) -> (&'static str, ResourceKind) {
+        match self {
+            ResourceKind::IntegrationResponse => ("integration_id", ResourceKind::Integration),
+            ResourceKind::RouteResponse => ("route_id", ResourceKind::Route),
+            _ => ("api_id", ResourceKind::Api),
+        }
+    }
 }
 
 impl Resource {
@@ -237,11 +245,15 @@ pub fn convert(files: &[InputFile]) -> Result<Conversion, ImportError> {
     api_ids::make_deployable(&mut resources, &mut notes);
     make_keys_unique_and_check_api_ids(&mut resources, &mut notes);
 
+    let mut parameters = Parameters::new();
+    for (name, parameter) in files.iter().flat_map(|file| file.parameters.iter()) {
+        parameters.insert(name, parameter.clone());
+    }
     let websocket_apis = resources.iter().filter(|resource| api_ids::is_websocket_api(resource));
     let application = Application {
         functions,
         local_api_ids: websocket_apis.map(|api| (api.id.clone(), api.key.clone())).collect(),
-        parameters: files.iter().flat_map(|file| file.parameters.clone()).collect(),
+        parameters,
     };
     let mut conversion = definition::convert(&resources, application, notes)?;
     conversion.notes.extend(cookies::warnings(&conversion.definition));
@@ -363,7 +375,7 @@ pub fn parameters_of_stack(text: &str) -> Result<Parameters, String> {
     for resource in resources {
         let text = |name: &str| resource[name].as_str();
         if let (Some(id), Some(name)) = (text("LogicalResourceId"), text("PhysicalResourceId")) {
-            parameters.insert(id.to_owned(), name.to_owned());
+            parameters.insert(id, Parameter::new(name));
         }
 
         // arn:aws:cloudformation:eu-west-1:123456789012:stack/chat/…
@@ -376,7 +388,7 @@ pub fn parameters_of_stack(text: &str) -> Result<Parameters, String> {
                 ("AWS::AccountId", account),
                 ("AWS::StackName", name),
             ] {
-                parameters.insert(parameter.to_owned(), value.to_owned());
+                parameters.insert(parameter, Parameter::new(value));
             }
         }
     }

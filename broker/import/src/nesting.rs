@@ -12,7 +12,7 @@ use std::path::{Component, Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::{Note, Notes, Parameters, ParsedFile};
+use crate::{Note, Notes, Parameter, Parameters, ParsedFile};
 
 /// The limit on nested stacks. Templates that nest each other several times would otherwise fill
 /// the memory.
@@ -171,7 +171,7 @@ fn auth_parameter_with_wrong_default<'a>(
     for (name, value) in passed.as_object()? {
         let default = template.content["Parameters"][name].get("Default");
         if default.is_some_and(|default| default != value)
-            && !template.parameters.contains_key(name)
+            && template.parameters.peek(name).is_none()
             && authorization_text.contains(&format!("\"{name}\""))
         {
             return Some(name);
@@ -257,15 +257,15 @@ fn given_for_one_use<'a>(
 ) -> Option<&'a String> {
     let [first, _, ..] = uses else { return None };
     let child = templates[first.child];
-    let differs = |name: &String| {
+    let differs = |name: &str, given: &Parameter| {
         let passed = &first.written["Properties"]["Parameters"][name];
         uses.iter().any(|other| other.written["Properties"]["Parameters"][name] != *passed)
-            && !is_meant_for(templates[first.parent], name, &child.parameters[name])
+            && !is_meant_for(templates[first.parent], name, given)
     };
-    child
-        .parameters
-        .keys()
-        .find(|name| child.content["Resources"].get(name).is_some() || differs(name))
+    let (name, _) = child.parameters.iter().find(|(name, given)| {
+        child.content["Resources"].get(name).is_some() || differs(name, given)
+    })?;
+    Some(name)
 }
 
 /// Returns the user-supplied values that apply to a nested stack. `parent` is an index of
@@ -288,20 +288,20 @@ fn parameters_for(
         });
     }
     // A value named `ID/NAME` is for the nested stack `ID`.
-    for (name, value) in &instances[parent].parameters {
+    for (name, value) in instances[parent].parameters.iter() {
         if let Some(name) = name.strip_prefix(link.id).and_then(|rest| rest.strip_prefix('/')) {
-            given.insert(name.to_owned(), value.clone());
-        } else if INHERITED.contains(&name.as_str()) {
-            given.entry(name.clone()).or_insert_with(|| value.clone());
+            given.insert(name, value.clone());
+        } else if INHERITED.contains(&name.as_str()) && given.peek(name).is_none() {
+            given.insert(name, value.clone());
         }
     }
     given
 }
 
 /// Whether the user has supplied this value for a parameter that the template declares.
-fn is_meant_for(template: &ParsedFile, name: &str, value: &str) -> bool {
+fn is_meant_for(template: &ParsedFile, name: &str, value: &Parameter) -> bool {
     template.content["Parameters"].get(name).is_some()
-        && template.parameters.get(name).is_some_and(|given| given == value)
+        && template.parameters.peek(name).is_some_and(|given| given.peek() == value.peek())
 }
 
 fn path_of(template: &ParsedFile) -> PathBuf {

@@ -9,6 +9,8 @@
 //! expression is resolved only if it can mean just one resource. Constants in the expression do not
 //! count: if the expression had chosen a constant, the plan would know its value.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 
 use crate::Parameters;
@@ -22,11 +24,20 @@ const STEPS_MAX: usize = 10_000;
 /// A Terraform plan or state, in which references can be resolved.
 pub(super) struct TerraformPlan<'a> {
     pub(super) resources: Vec<ResourceInstance<'a>>,
+    /// The positions in `resources` of each resource's instances, by module, type and name.
+    instances: BTreeMap<(Vec<AddressPart<'a>>, &'a str, &'a str), Instances<'a, usize>>,
+    /// The instances of each module, by the module that calls it and its name.
+    module_instances: BTreeMap<(Vec<AddressPart<'a>>, &'a str), Instances<'a, AddressPart<'a>>>,
+    /// The block of each resource, by the names of its modules, its type and its name.
+    blocks: BTreeMap<(Vec<&'a str>, &'a str, &'a str), &'a Value>,
     /// The part of the plan that has the expressions. It is null in a state.
     configuration: &'a Value,
     /// The values that the user has supplied for references.
     parameters: &'a Parameters,
 }
+
+/// The instances of a resource or a module, by their index.
+type Instances<'a, T> = BTreeMap<Option<&'a str>, T>;
 
 /// One instance of a resource, as `terraform show` prints it.
 pub(super) struct ResourceInstance<'a> {
@@ -36,7 +47,7 @@ pub(super) struct ResourceInstance<'a> {
 }
 
 /// One part of an address: a name with an optional index, such as `door[1]` or `work["sell"]`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct AddressPart<'a> {
     name: &'a str,
     index: Option<&'a str>,
@@ -124,16 +135,39 @@ impl<'a> TerraformPlan<'a> {
                 .extend(managed.map(|json| ResourceInstance { modules: modules.clone(), json }));
             unvisited.extend(items("child_modules").rev());
         }
-        TerraformPlan { resources, configuration, parameters }
+
+        let mut instances = BTreeMap::<_, Instances<'a, _>>::new();
+        let mut module_instances = BTreeMap::<_, Instances<'a, _>>::new();
+        for (position, resource) in resources.iter().enumerate() {
+            let key = (resource.modules.clone(), resource.text("type"), resource.text("name"));
+            instances.entry(key).or_default().insert(resource.index(), position);
+            for (depth, module) in resource.modules.iter().enumerate() {
+                let key = (resource.modules[..depth].to_vec(), module.name);
+                module_instances.entry(key).or_default().insert(module.index, *module);
+            }
+        }
+
+        let mut blocks = BTreeMap::new();
+        let mut unvisited = vec![(Vec::new(), &configuration["root_module"])];
+        while let Some((path, module)) = unvisited.pop() {
+            for block in module["resources"].as_array().into_iter().flatten() {
+                if let (Some(kind), Some(name)) = (block["type"].as_str(), block["name"].as_str())
+                    && block["mode"] != "data"
+                {
+                    blocks.insert((path.clone(), kind, name), block);
+                }
+            }
+            for (name, call) in module["module_calls"].as_object().into_iter().flatten() {
+                unvisited.push(([&path[..], &[name.as_str()]].concat(), &call["module"]));
+            }
+        }
+        TerraformPlan { resources, instances, module_instances, blocks, configuration, parameters }
     }
 
     /// Returns the block of the configuration that a resource is an instance of.
-    pub(super) fn block_of(&self, instance: &ResourceInstance<'_>) -> Option<&'a Value> {
-        self.module(&instance.modules)?["resources"].as_array()?.iter().find(|block| {
-            block["mode"] != "data"
-                && block["type"] == instance.text("type")
-                && block["name"] == instance.text("name")
-        })
+    pub(super) fn block_of<'s>(&'s self, instance: &ResourceInstance<'s>) -> Option<&'s Value> {
+        let path = instance.modules.iter().map(|module| module.name).collect();
+        self.blocks.get(&(path, instance.text("type"), instance.text("name"))).copied()
     }
 
     /// Returns the resource that an expression of `instance` refers to, if there is exactly one.
@@ -166,9 +200,9 @@ impl<'a> TerraformPlan<'a> {
         steps_left: &mut usize,
     ) -> Resolution {
         let references = expression["references"].as_array().into_iter().flatten();
-        let references: Vec<_> = references.filter_map(Value::as_str).collect();
+        let references = references.filter_map(Value::as_str);
         let is_indexed = is_for_each
-            || references.iter().any(|reference| matches!(*reference, "each.key" | "count.index"));
+            || references.clone().any(|reference| matches!(reference, "each.key" | "count.index"));
 
         let mut found = None::<ReferenceTarget>;
         let mut previous = "";
@@ -216,7 +250,7 @@ impl<'a> TerraformPlan<'a> {
         let is_same_in_all_instances = !matches!(first.name, "each" | "count")
             && scope.modules.iter().all(|module| module.index.is_none());
         if is_same_in_all_instances && let Some(text) = self.parameters.get(reference) {
-            return Ok(Some(ReferenceTarget { text: text.clone(), assumption: None }));
+            return Ok(Some(ReferenceTarget { text: text.to_owned(), assumption: None }));
         }
 
         let own_index = if is_indexed { scope.index } else { None };
@@ -241,21 +275,13 @@ impl<'a> TerraformPlan<'a> {
             // A module's output: choose the module's instance, and continue with the output's
             // expression.
             "module" => {
-                let mut instances: Vec<_> = self
-                    .resources
-                    .iter()
-                    .filter(|resource| resource.modules.starts_with(scope.modules))
-                    .filter_map(|resource| resource.modules.get(scope.modules.len()))
-                    .filter(|module| module.name == second.name)
-                    .collect();
-                instances.dedup();
-                let chosen =
-                    choose_instance(instances, |module| module.index, second.index, own_index)?;
+                let instances = self.module_instances.get(&(scope.modules.to_vec(), second.name));
+                let chosen = choose_instance(instances, second.index, own_index)?;
                 let (Some((instance, is_assumed)), Some(output)) = (chosen, rest.first()) else {
                     return Ok(None);
                 };
 
-                let modules = [scope.modules, &[*instance]].concat();
+                let modules = [scope.modules, &[instance]].concat();
                 let Some(module) = self.module(&modules) else { return Ok(None) };
                 let block = &module["outputs"][output.name];
                 let scope = ExpressionScope { modules: &modules, block, index: None, ..scope };
@@ -268,27 +294,25 @@ impl<'a> TerraformPlan<'a> {
             }
             // A resource of the type `kind`.
             kind => {
-                let instances = self.resources.iter().filter(|resource| {
-                    resource.modules == scope.modules
-                        && (resource.text("type"), resource.text("name")) == (kind, second.name)
-                });
-                let chosen = choose_instance(
-                    instances.collect(),
-                    |resource| resource.index(),
-                    second.index,
-                    own_index,
-                )?;
-                let Some((resource, is_assumed)) = chosen else { return Ok(None) };
+                let instances = self.instances.get(&(scope.modules.to_vec(), kind, second.name));
+                let chosen = choose_instance(instances, second.index, own_index)?;
+                let Some((position, is_assumed)) = chosen else { return Ok(None) };
+                let resource = &self.resources[position];
 
                 let attribute = rest.first().map_or("", |attribute| attribute.name);
                 // A qualified ARN includes a version of the function, which the plan does not know.
                 if attribute.starts_with("qualified_") {
                     return Err(Ambiguous);
                 }
-                let text = resource.name().ok_or(Ambiguous)?.to_owned();
+                let is_alias = kind == "aws_lambda_alias";
+                let text = if is_alias && matches!(attribute, "" | "arn" | "invoke_arn") {
+                    self.qualified_name(resource, scope.depth, steps_left).ok_or(Ambiguous)?
+                } else {
+                    resource.name().ok_or(Ambiguous)?.to_owned()
+                };
                 let assumption = if is_assumed {
                     Some(ASSUMED_SAME_INDEX)
-                } else if attribute == "arn" {
+                } else if attribute == "arn" && !is_alias {
                     Some(ASSUMED_NO_ALIAS)
                 } else {
                     None
@@ -296,6 +320,28 @@ impl<'a> TerraformPlan<'a> {
                 Ok(Some(ReferenceTarget { text, assumption }))
             }
         }
+    }
+
+    /// Returns an alias as `FUNCTION:ALIAS`. `depth` is the number of references that lead to it.
+    fn qualified_name(
+        &self,
+        alias: &ResourceInstance<'_>,
+        depth: usize,
+        steps_left: &mut usize,
+    ) -> Option<String> {
+        let name = alias.values()["name"].as_str()?;
+        if let Some(function) = alias.values()["function_name"].as_str() {
+            return Some(format!("{function}:{name}"));
+        }
+
+        // The alias names its function by an ARN, which the plan does not know.
+        let block = self.block_of(alias)?;
+        let scope = ExpressionScope { modules: &alias.modules, block, index: alias.index(), depth };
+        let expression = &block["expressions"]["function_name"];
+        let is_for_each = false;
+        let function = self.evaluate(scope, expression, is_for_each, steps_left).ok()??;
+        let is_certain = function.assumption != Some(ASSUMED_SAME_INDEX);
+        is_certain.then(|| format!("{}:{name}", function.text))
     }
 
     /// Returns the configuration of the module at this path.
@@ -313,24 +359,19 @@ impl<'a> TerraformPlan<'a> {
 /// instance, or else the one whose index is `own_index`. Returns the instance, and whether the
 /// choice is an assumption, which it is only in the last case.
 fn choose_instance<'i, T: Copy>(
-    instances: Vec<T>,
-    index_of: impl Fn(T) -> Option<&'i str>,
-    written: Option<&str>,
-    own_index: Option<&str>,
+    instances: Option<&Instances<'i, T>>,
+    written: Option<&'i str>,
+    own_index: Option<&'i str>,
 ) -> Result<Option<(T, bool)>, Ambiguous> {
-    let count = instances.len();
-    let mut instances = instances.into_iter();
-    match (written, count) {
-        (Some(_), _) => Ok(instances
-            .find(|instance| index_of(*instance) == written)
-            .map(|instance| (instance, false))),
-        (None, 0 | 1) => Ok(instances.next().map(|instance| (instance, false))),
-        (None, _) => {
-            let same =
-                instances.find(|instance| own_index.is_some() && index_of(*instance) == own_index);
-            same.map(|instance| Some((instance, true))).ok_or(Ambiguous)
-        }
+    let Some(instances) = instances else { return Ok(None) };
+    if written.is_some() {
+        return Ok(instances.get(&written).map(|instance| (*instance, false)));
     }
+    if instances.len() == 1 {
+        return Ok(instances.values().next().map(|instance| (*instance, false)));
+    }
+    let same = instances.get(&own_index).ok_or(Ambiguous)?;
+    Ok(Some((*same, true)))
 }
 
 /// Splits an address or a reference at its dots. Keys in quotes may contain any character.

@@ -2,6 +2,8 @@
 //! template. Each `AWS::Serverless::WebSocketApi` is replaced with the resources that SAM creates
 //! for it, and the section `Globals` is applied to functions.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value, json};
 
 use crate::gaps::gap;
@@ -105,6 +107,7 @@ fn resources_of(id: &str, api_properties: &Value) -> Vec<(String, &'static str, 
     // needs the value.
     let missing = || gap("is missing, or inside a function: write it out");
 
+    let mut names = BTreeSet::new();
     for (key, route_properties) in routes {
         let mut route = Value::Object(route_properties.as_object().cloned().unwrap_or_default());
         // Other resources may refer to the logical IDs that SAM chooses, so choose the same:
@@ -114,7 +117,7 @@ fn resources_of(id: &str, api_properties: &Value) -> Vec<(String, &'static str, 
             first.make_ascii_uppercase();
         }
         // Different keys can give the same name, such as `$connect` and `connect`.
-        while resources.iter().any(|(other, ..)| *other == format!("{name}Route")) {
+        while !names.insert(name.clone()) {
             name.push('2');
         }
         if !route_properties.is_null() {

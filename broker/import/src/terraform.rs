@@ -103,7 +103,7 @@ impl PlanReader<'_> {
             let found = match self.parameters.get(&parameter) {
                 // The user writes an object or a list as JSON.
                 Some(text) if text.starts_with(['{', '[']) => serde_json::from_str(text).ok(),
-                Some(text) => Some(text.as_str().into()),
+                Some(text) => Some(text.into()),
                 None if is_reference => self.resolve_reference(instance, name, expression, notes),
                 None => None,
             };

@@ -63,7 +63,8 @@ pub(super) fn check(input: &[u8]) {
         ("search-host", "example.com"),
         ("Zone", "example.com"),
     ];
-    let given = Parameters::from(given.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let given =
+        Parameters::from_iter(given.map(|(name, value)| (name.to_owned(), value.to_owned())));
     let names = ["first.yaml", "second.yaml", "third.json"];
     let files = names.into_iter().zip(text.split('\0')).map(|(name, text)| InputFile {
         name: name.to_owned(),

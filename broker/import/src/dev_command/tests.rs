@@ -48,7 +48,7 @@ fn variable(key: &str, value: &str, more: &str) -> String {
     Properties:
       CodeUri: src
       Handler: lib/send.handler
-      Runtime: nodejs22.x
+      Runtime: nodejs24.x
       Environment: {{ Variables: {{ {key}: {value} }} }}\n{more}"
     );
     let Printed { options, warnings } = import("app/template.yaml", &template, SCRIPT, &[]);
@@ -95,7 +95,7 @@ fn functions_inherit_globals_and_share_equal_variables() {
 Globals:
   Function:
     CodeUri: src
-    Runtime: nodejs22.x
+    Runtime: nodejs24.x
     Environment: {{ Variables: {{ LEVEL: 1, ROOM: it's $HOME }} }}"
     );
     let given = [("AWS::Region", "eu-west-1"), ("AWS::AccountId", "123456789012")];
@@ -185,9 +185,9 @@ fn a_function_that_cannot_run_is_named_with_the_remedy() {
         ("Runtime: dotnet8", "`posthorn dev` has no runtime for dotnet8"),
         ("Runtime: java21", ". has no compiled handler. Run `sam build`"),
         ("Runtime: go1.x, CodeUri: 's3://a/b'", "the files do not say where its code is"),
-        ("Runtime: nodejs22.x", "it is written in TypeScript"),
+        ("Runtime: nodejs24.x", "it is written in TypeScript"),
         ("Runtime: python3.13, InlineCode: pass", "its code is inside the template"),
-        ("Runtime: nodejs22.x, CodeUri: 's3://a/b'", "the handler's file was not found"),
+        ("Runtime: nodejs24.x, CodeUri: 's3://a/b'", "the handler's file was not found"),
     ] {
         let printed = import("template.yaml", &template(properties), "lib/send.ts", &[]);
         let expected = format!("Send: cannot run locally: {why}");
@@ -198,7 +198,7 @@ fn a_function_that_cannot_run_is_named_with_the_remedy() {
         );
     }
     for name in ["Send.Code", "*.Code"] {
-        let template = template("Runtime: nodejs22.x");
+        let template = template("Runtime: nodejs24.x");
         let printed = import("template.yaml", &template, SCRIPT, &[(name, "app/src")]);
         assert_eq!(printed.options, [SEND]);
     }
@@ -257,7 +257,7 @@ fn a_java_function_runs_from_an_archive_or_from_its_classes() {
 #[test]
 fn the_archive_of_the_serverless_framework_replaces_code_that_cannot_run() {
     for (runtime, archive, handler) in [
-        ("nodejs22.x", ".serverless/chat.zip", "src/send.main"),
+        ("nodejs24.x", ".serverless/chat.zip", "src/send.main"),
         ("java21", "target/chat.zip", "src/send.main"),
         ("provided.al2023", "bin/chat.zip", "bootstrap"),
     ] {
@@ -337,7 +337,7 @@ fn terraform_resources(environment: &Value) -> Vec<Value> {
     let invoke =
         json!({ "api_id": "x1", "integration_type": "AWS_PROXY", "integration_uri": "Send" });
     let function = json!({
-        "function_name": "Send", "handler": "lib/send.handler", "runtime": "nodejs22.x",
+        "function_name": "Send", "handler": "lib/send.handler", "runtime": "nodejs24.x",
         "filename": "./send.zip", "environment": [environment],
     });
     vec![
@@ -375,8 +375,8 @@ fn a_plan_of_terraform_may_lack_all_variables() {
     });
     let printed = import("app/plan.json", &plan.to_string(), SCRIPT, &[]);
     assert_eq!(printed.options, [SEND]);
-    let expected = "Send: runs locally without its variables: only the state after `terraform \
-                    apply` has the value";
+    let expected = "Send: needs --env KEY=VALUE for each of its variables, because only the state \
+                    after `terraform apply` has the value";
     assert_eq!(printed.warnings, [expected]);
 }
 
@@ -390,7 +390,7 @@ fn a_secret_of_pulumi_stays_hidden_even_if_the_export_shows_it() {
           "inputs": { "apiId": "x1", "integrationType": "AWS_PROXY", "integrationUri": "Send" } },
         { "urn": "f", "type": "aws:lambda/function:Function", "outputs": { "name": "Send" },
           "inputs": {
-            "handler": "lib/send.handler", "runtime": "nodejs22.x", "code": { "path": "./src" },
+            "handler": "lib/send.handler", "runtime": "nodejs24.x", "code": { "path": "./src" },
             "environment": { "variables": { "__defaults": [], "A": "b", "PIN": secret } },
         } },
     ] } });

@@ -6,8 +6,8 @@ use std::path::Path;
 use posthorn_base::text_file;
 use posthorn_config::check_definitions;
 use posthorn_import::{
-    Conversion, DevCommand, ImportError, InputFile, Note, Parameters, convert, is_convertible,
-    parameters_of_stack,
+    Conversion, DevCommand, ImportError, InputFile, Note, Parameter, Parameters, convert,
+    is_convertible, parameters_of_stack,
 };
 use serde_json::Value;
 
@@ -17,9 +17,14 @@ use crate::cli::{Exit, ImportArguments, print};
 /// can be larger.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
+/// The name and the value of one `--parameter`.
+type GivenParameter<'a> = (&'a str, Parameter);
+
 /// Converts the files and prints the definition, or else reports why they cannot be converted.
 pub(in crate::cli) fn import(arguments: &ImportArguments) -> Exit {
-    let files = match read_all(arguments) {
+    let given: Vec<_> =
+        arguments.parameters.iter().map(|(name, value)| (&**name, Parameter::new(value))).collect();
+    let files = match read_all(arguments, &given) {
         Ok(files) => files,
         Err(error) => {
             print::failure(&error, None);
@@ -27,11 +32,13 @@ pub(in crate::cli) fn import(arguments: &ImportArguments) -> Exit {
         }
     };
 
-    warn_of_unknown_parameters(&arguments.parameters, &files);
     let error = match convert(&files) {
-        Ok(converted) => return print_converted(&converted, arguments.json),
+        Ok(converted) => return print_converted(&converted, &given, arguments.json),
         Err(error) => error,
     };
+    if !matches!(error, ImportError::Unreadable { .. }) {
+        warn_of_unused(given.iter().filter(|(name, _)| !DevCommand::may_use(name)));
+    }
 
     let names: Vec<_> = files.iter().map(|file| &*file.name).collect();
     let file_names = match error {
@@ -58,8 +65,11 @@ pub(crate) fn can_read(file: &Path) -> bool {
 
 /// Reads the files, each with the parameters that apply to it. Those from the command line override
 /// those of the deployed stack.
-fn read_all(arguments: &ImportArguments) -> Result<Vec<InputFile>, String> {
-    let ImportArguments { files, parameters, resources, json: _ } = arguments;
+fn read_all(
+    arguments: &ImportArguments,
+    given: &[GivenParameter<'_>],
+) -> Result<Vec<InputFile>, String> {
+    let ImportArguments { files, resources, .. } = arguments;
     if !resources.is_empty() && resources.len() != files.len() {
         return Err("give --resources once for each file, in the same order".to_owned());
     }
@@ -74,11 +84,15 @@ fn read_all(arguments: &ImportArguments) -> Result<Vec<InputFile>, String> {
                 .map_err(|error| format!("{}: {error}", resources_file.display()))?,
             None => parameters_of_serverless(file),
         };
-        file_parameters.extend(parameters.iter().cloned());
+        for (key, parameter) in given {
+            file_parameters.insert(key, parameter.clone());
+        }
         // `FILE:NAME=VALUE` applies only to that file, and overrides `NAME=VALUE`.
-        file_parameters.extend(parameters.iter().filter_map(|(key, value)| {
-            Some((key.strip_prefix(&name)?.strip_prefix(':')?.to_owned(), value.clone()))
-        }));
+        for (key, parameter) in given {
+            if let Some(key) = key.strip_prefix(&name).and_then(|rest| rest.strip_prefix(':')) {
+                file_parameters.insert(key, parameter.clone());
+            }
+        }
         let text = read(file).map_err(|error| format!("{name}: {error}"))?;
         inputs.push(InputFile { name, text, parameters: file_parameters });
     }
@@ -93,28 +107,23 @@ fn parameters_of_serverless(template: &Path) -> Parameters {
         && let Ok(state) = serde_json::from_str::<Value>(&text)
         && let Some(region) = state["service"]["provider"]["region"].as_str()
     {
-        parameters.insert("AWS::Region".to_owned(), region.to_owned());
+        parameters.insert("AWS::Region", Parameter::new(region));
     }
     parameters
 }
 
-/// Warns of parameters that no file mentions. If a name is misspelt, the template's default would
-/// silently stay in use.
-fn warn_of_unknown_parameters(parameters: &[(String, String)], files: &[InputFile]) {
-    for (name, _) in parameters {
-        // A name with `:` or `.`, such as `AWS::Region`, can apply even if no file contains it.
-        let must_be_mentioned = !name.contains([':', '.']);
-        let is_mentioned = |segment: &str| files.iter().any(|file| file.text.contains(segment));
-        if must_be_mentioned && !name.split('/').all(is_mentioned) {
-            print::warning(&format!(
-                "--parameter: `{name}` has no effect, because no file has this name"
-            ));
-        }
+/// Warns of parameters that nothing has used. If a name is misspelt, a default stays in effect.
+fn warn_of_unused<'a>(given: impl IntoIterator<Item = &'a GivenParameter<'a>>) {
+    for (name, _) in given.into_iter().filter(|(_, parameter)| !parameter.is_used()) {
+        print::warning(&format!(
+            "--parameter: `{name}` has no effect: the API and its functions do not use this name, \
+             or another --parameter overrides it"
+        ));
     }
 }
 
 /// Prints the definition, and then validates it as `posthorn check` does.
-fn print_converted(converted: &Conversion, is_json: bool) -> Exit {
+fn print_converted(converted: &Conversion, given: &[GivenParameter<'_>], is_json: bool) -> Exit {
     let Conversion { definition, notes, application } = converted;
     print_notes(notes);
     let text = match yaml(definition) {
@@ -134,13 +143,14 @@ fn print_converted(converted: &Conversion, is_json: bool) -> Exit {
             for warning in warnings {
                 print::warning(&format!("{}: {}", warning.key, warning.rule));
             }
-            print_dev_command(&DevCommand::new(application, definition, &Path::exists));
+            print_dev_command(&DevCommand::new(application, definition, &Path::exists), given);
             print::hint(
                 "Deploy the output with `posthorn deploy FILE`, or list it in `api_files`.",
             );
             Exit::Success
         }
         Err(errors) => {
+            warn_of_unused(given.iter().filter(|(name, _)| !DevCommand::may_use(name)));
             print::config_errors(&errors);
             let suggestion = "it was printed anyway: correct it before you use it";
             print::failure("the converted definition is invalid", Some(suggestion));
@@ -151,7 +161,7 @@ fn print_converted(converted: &Conversion, is_json: bool) -> Exit {
 
 /// Prints the `posthorn dev` command that runs the API and its Lambda functions locally. It uses
 /// standard error even with `--json`, because standard output must remain a valid API file.
-fn print_dev_command(command: &DevCommand<'_>) {
+fn print_dev_command(command: &DevCommand<'_>, given: &[GivenParameter<'_>]) {
     for warning in command.warnings() {
         print::warning(&print::plain(&warning));
     }
@@ -160,9 +170,10 @@ fn print_dev_command(command: &DevCommand<'_>) {
     // the path only resolves to one below `/dev/fd`, which is of no use.
     let output = Path::new("/dev/stdout").canonicalize().ok();
     let output = output.filter(|file| file.is_file() && !file.starts_with("/dev/fd"));
-    let Some(text) = command.text(output.as_deref().unwrap_or(Path::new("api.yaml"))) else {
-        return;
-    };
+    let text = command.text(output.as_deref().unwrap_or(Path::new("api.yaml")));
+    // The command is the last user of parameters.
+    warn_of_unused(given);
+    let Some(text) = text else { return };
     let save = if output.is_some() { "" } else { "Save the output as api.yaml. " };
     let lines: Vec<_> = text.lines().map(print::plain).collect();
     let _ = writeln!(

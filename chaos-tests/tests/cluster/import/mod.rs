@@ -1,5 +1,7 @@
 //! `posthorn import` converts files like those that tools for API Gateway write.
 
+mod functions;
+mod growth;
 mod stacks;
 mod statuses;
 
