@@ -23,6 +23,7 @@ use tokio::process::{Child, Command};
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/handlers");
 const MOODS: [&str; 2] = ["moods.cjs", "moods.py"];
+const OLDER_RUNTIME: (&str, &str) = ("AWS_EXECUTION_ENV", "AWS_Lambda_nodejs22.x");
 const ARN: &str = "arn:aws:lambda:eu-west-1:123456789012:function:handler:live";
 
 /// One node, in a folder with its output and a copy of the handler.
@@ -39,7 +40,9 @@ async fn each_sdk_posts_back_without_settings() {
     let python = tools::python("boto3").await.programs();
     let path = format!("{}:{}", python.display(), std::env::var("PATH").unwrap());
     for file in ["sdk_v2.cjs", "sdk_v3.mjs", "sdk_boto3.py"] {
-        let dev = Dev::with_handler(file, &[("NODE_PATH", modules), ("PATH", &path)]).await;
+        let dev =
+            Dev::with_handler(file, &[("NODE_PATH", modules), ("PATH", &path), OLDER_RUNTIME])
+                .await;
         let mut client = dev.client().await;
         assert_eq!(ask(&mut client, "grüße\u{2028}").await, "posted grüße\u{2028}", "{file}");
         assert_eq!(client.text().await, "returned");
@@ -78,13 +81,25 @@ async fn failures_are_printed_and_the_next_call_runs_the_current_code() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_function_that_never_calls_back_returns_null() {
-    let dev = Dev::with_handler(MOODS[0], &[]).await;
+    let dev = Dev::with_handler(MOODS[0], &[OLDER_RUNTIME]).await;
     let code =
         "exports.handler = ({ body }, _, done) => { if (body != 'skip') done(null, { body }) }";
     fs::write(dev.path(MOODS[0]), code).unwrap();
     let mut client = dev.client().await;
     dev.assert_fails(&mut client, "skip", "the response is not a JSON object").await;
     assert_eq!(ask(&mut client, "next").await, "next");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_error_for_a_callback_says_how_to_choose_an_older_runtime() {
+    for code in
+        ["(event, _, done) => done(null, event)", "(event, context) => context.succeed(event)"]
+    {
+        let dev = Dev::with_handler(MOODS[0], &[]).await;
+        fs::write(dev.path(MOODS[0]), format!("exports.handler = {code}")).unwrap();
+        let remedy = format!("add --env {}={}", OLDER_RUNTIME.0, OLDER_RUNTIME.1);
+        dev.assert_fails(&mut dev.client().await, "hello", &remedy).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,11 +128,7 @@ async fn the_handler_ends_if_dev_is_killed_or_the_function_hangs() {
             let mut dev = Dev::with_handler(file, &[]).await;
             let pid = dev.body_of("handler", "pid").await;
             // A node would wait for the result of its own call before it shuts down.
-            let (server, secret) = dev.endpoint();
-            let path = format!("/{secret}/2015-03-31/functions/handler/invocations");
-            let event = json!({ "body": message }).to_string();
-            let unawaited = [("x-amz-invocation-type", "Event")];
-            assert_eq!(server.call("POST", &path, &unawaited, event.as_bytes()).await.status, 202);
+            dev.invoke_asynchronously("handler", message).await;
             dev.await_output(&format!("got {message}")).await;
             dev.end(signal).await;
             await_end(&pid).await;
@@ -272,6 +283,14 @@ impl Dev {
         let (server, secret) = self.endpoint();
         let path = format!("/{secret}/2015-03-31/functions/{name}/invocations");
         server.post(&path, event.as_bytes()).await
+    }
+
+    async fn invoke_asynchronously(&self, name: &str, message: &str) {
+        let (server, secret) = self.endpoint();
+        let path = format!("/{secret}/2015-03-31/functions/{name}/invocations");
+        let event = json!({ "body": message }).to_string();
+        let headers = [("x-amz-invocation-type", "Event")];
+        assert_eq!(server.call("POST", &path, &headers, event.as_bytes()).await.status, 202);
     }
 
     async fn body_of(&self, name: &str, message: &str) -> String {

@@ -226,15 +226,18 @@ impl InvokeServer {
             ));
         };
 
-        let Some((call, outcome)) = pool.accept(name, event) else {
+        let Some(mut call) = pool.accept(name, event) else {
             return Ok(response_for(name, FunctionOutcome::Throttled));
         };
+        let is_asynchronous =
+            head.headers.get("x-amz-invocation-type").is_some_and(|kind| kind == "Event");
+        let outcome = if is_asynchronous { None } else { Some(call.subscribe()) };
         // The loop in `serve` runs the call.
         calls.reserve().await?.send(call);
-        if head.headers.get("x-amz-invocation-type").is_some_and(|kind| kind == "Event") {
-            return Ok(response(StatusCode::ACCEPTED, String::new()));
-        }
-        Ok(response_for(name, outcome.await?))
+        Ok(match outcome {
+            Some(outcome) => response_for(name, outcome.await?),
+            None => response(StatusCode::ACCEPTED, String::new()),
+        })
     }
 }
 

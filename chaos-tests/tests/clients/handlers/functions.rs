@@ -9,7 +9,7 @@ use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::unique_loopback_ip;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::server::{Reply, Server};
-use posthorn_chaos::{tools, within};
+use posthorn_chaos::{eventually, tools, within};
 use tempfile::TempDir;
 use tokio::process::Command;
 
@@ -131,6 +131,27 @@ async fn calls_beyond_the_processes_wait_and_further_calls_are_throttled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_asynchronous_call_waits_longer_than_others_and_its_crash_is_printed() {
+    let dev = &start(&[], &[]).await;
+    let await_calls = |count| {
+        eventually("the calls", move || async move {
+            (dev.read("stderr").matches("got wait").count() == count).then_some(())
+        })
+    };
+    for _ in 0..9 {
+        dev.invoke_asynchronously("other", "wait").await;
+    }
+    await_calls(8).await;
+    // The ninth call has waited longer than this one.
+    assert_eq!(dev.invoke("other", "{}").await.status, 429);
+    fs::write(dev.path("python/released"), "").unwrap();
+    await_calls(9).await;
+
+    dev.invoke_asynchronously("handler", "exit").await;
+    dev.await_output("handler: an asynchronous invocation failed").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn functions_of_one_file_share_variables_until_a_required_file_changes() {
     let code = "const { word } = require('./words.json');\n\
                 let count = 0;\n\
@@ -203,6 +224,7 @@ async fn functions_import_from_their_layers_and_notice_changes_there() {
     assert_eq!(dev.body_of("app", "").await, "base!");
     fs::write(dev.path("top/nodejs/node_modules/rules/index.js"), "exports.word = 'new';").unwrap();
     assert_eq!(dev.body_of("module", "").await, "new!");
+    assert!(!dev.read("stderr").contains("Warning"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,8 +10,6 @@ use tokio::process::Command;
 
 use super::{Dev, FILES, folder_with};
 
-/// The last release that supports callbacks.
-const NODE_CLIENT: &str = "aws-lambda-ric@3.3.0";
 const EVENT: &str = r#"{"body":"grüße\u2028","count":1.5}"#;
 
 #[derive(Debug, PartialEq)]
@@ -21,18 +19,35 @@ enum Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn functions_in_javascript_run_as_under_the_aws_runtime_client() {
+async fn functions_in_javascript_run_as_under_the_current_runtime_client() {
+    // The first ends the process after its result. The second is a name only for `--handler`.
+    let skipped = ["throwsLater", "default"];
+    compare_javascript("aws-lambda-ric@4.0.2", "package/index.mjs", &[], &skipped).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn functions_for_an_older_runtime_run_as_under_the_last_client_with_callbacks() {
+    let older = ["--env=AWS_EXECUTION_ENV=AWS_Lambda_nodejs22.x"];
+    compare_javascript("aws-lambda-ric@3.3.0", "package/dist/index.mjs", &older, &[]).await;
+}
+
+/// `main` is the path of the client's program in its package.
+async fn compare_javascript(client: &str, main: &str, options: &[&str], skipped: &[&str]) {
     let package = TempDir::new().unwrap();
     // An installation would compile the native part.
-    let script = "npm pack --silent --prefer-offline \"$0\" && tar -xzf *.tgz package/dist";
+    let script = "npm pack --silent --prefer-offline \"$0\" && tar -xzf *.tgz \"$1\"";
     let mut unpack = Command::new("sh");
-    unpack.args(["-c", script, NODE_CLIENT]).current_dir(package.path());
+    unpack.args(["-c", script, client, main]).current_dir(package.path());
     let unpacked = unpack.output().await.unwrap();
     assert!(unpacked.status.success(), "{unpacked:?}");
     let folder = folder_with(&[
         ("src/nested.js", "exports.routes = { send: async () => require('src/name.json') };"),
         ("src/name.json", "\"nested\""),
         ("module.mjs", "const one = await 1; export default async () => one;"),
+        ("object.mjs", "export default { handler: async () => 1 };"),
+        ("compiled.js", "exports.__esModule = true; exports.default = async () => 1;"),
+        ("attached.js", "module.exports = Object.assign(() => {}, { run: async () => 1 });"),
+        ("callback.js", "exports.run = (_event, _context, callback) => callback(null, 1);"),
         ("syntax.js", "(]"),
         ("imports.js", "require('absent');"),
         ("throws.js", "throw new RangeError('early');"),
@@ -41,11 +56,16 @@ async fn functions_in_javascript_run_as_under_the_aws_runtime_client() {
         "src/nested.routes.send",
         "module.default",
         "module.absent",
+        "object.handler",
+        "compiled.default",
+        "attached.run",
+        "callback.run",
+        "src/../module.default",
         "syntax.a",
         "imports.a",
         "throws.a",
     ];
-    let client = package.path().join("package/dist/index.mjs");
+    let client = package.path().join(main);
     let judge = |arguments: [&str; 3]| {
         let mut command = tools::installed("node");
         command.arg(Path::new(FILES).join("aws_runtime.cjs")).args(arguments).arg(&client);
@@ -53,7 +73,7 @@ async fn functions_in_javascript_run_as_under_the_aws_runtime_client() {
         command.env("NODE_PATH", ".");
         command
     };
-    compare(folder, "table.cjs", &handlers, judge).await;
+    compare(folder, "table.cjs", skipped, &handlers, options, judge).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,27 +100,30 @@ async fn functions_in_python_run_as_under_the_aws_runtime_client() {
         command.arg("-B").arg(Path::new(FILES).join("aws_runtime.py")).args(arguments);
         command
     };
-    compare(folder, "table.py", &handlers, judge).await;
+    compare(folder, "table.py", &[], &handlers, &[], judge).await;
 }
 
 /// Runs each function of `table` with `--handler`, and each of `handlers` with `--function`.
 async fn compare(
     folder: TempDir,
     table: &str,
+    skipped: &[&str],
     handlers: &[&str],
+    options: &[&str],
     judge: impl Fn([&str; 3]) -> Command,
 ) {
     let code = fs::read_to_string(Path::new(FILES).join(table)).unwrap();
     fs::write(folder.path().join(table), &code).unwrap();
-    let mut cases: Vec<_> =
-        function_names(&code).map(|name| (name.to_owned(), format!("table.{name}"))).collect();
+    let names = function_names(&code).filter(|name| !skipped.contains(name));
+    let mut cases: Vec<_> = names.map(|name| (name.to_owned(), format!("table.{name}"))).collect();
     assert!(cases.len() > 10, "{cases:?}");
     let mut arguments = vec![format!("--handler={table}")];
     for (index, handler) in handlers.iter().enumerate() {
         arguments.push(format!("--function=mapped-{index}=.:{handler}"));
         cases.push((format!("mapped-{index}"), (*handler).to_owned()));
     }
-    let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
+    let arguments: Vec<_> =
+        arguments.iter().map(String::as_str).chain(options.iter().copied()).collect();
     let dev = Dev::start(folder, &arguments, &[]).await;
     for (name, handler) in cases {
         let mut command = judge([&handler, EVENT, "outcome"]);

@@ -16,6 +16,15 @@ exports.rejectsObject = () => Promise.reject({ statusCode: 403 });
 exports.rejectsNothing = () => Promise.reject();
 exports.rejectsUnhandled = () => void Promise.reject(new Error("lost"));
 exports.silent = () => {};
+exports.plain = () => ({ statusCode: 200 });
+exports.text = () => "text";
+exports.instance = () => new (class { statusCode = 200; })();
+exports.bare = () => later(() => {}) && Object.assign(Object.create(null), { statusCode: 200 });
+exports.streams = globalThis.awslambda.streamifyResponse(async (event, stream, context) => {
+  stream.setContentType("text/plain");
+  stream.write({ count: event.count, name: context.functionName });
+  stream.end(event.body);
+});
 exports.callback = (_event, _context, callback) => void later(() => callback(null, 1));
 exports.callbackError = (_event, _context, callback) => callback("Unauthorized");
 exports.callbackTwice = (_event, _context, callback) => void [callback(null, 1), callback(null, 2)];

@@ -13,11 +13,12 @@ use super::HandlerError;
 use super::outcome::FunctionOutcome;
 use super::process::FunctionProcess;
 use super::program::FunctionProgram;
+use crate::cli::print;
 
 const PROCESSES_MAX: usize = 8;
 /// The maximum number of calls that wait for a process. Further calls are throttled.
 const WAITING_MAX: usize = 256;
-/// A call that finds no free process within this time is throttled.
+/// A synchronous call that finds no free process within this time is throttled.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(29);
 /// How long a call waits for the first process. Starting another takes about as long.
 const FIRST_PROCESS_WAIT: Duration = Duration::from_millis(250);
@@ -36,7 +37,8 @@ pub(super) struct FunctionCall<'a> {
     pool: &'a ProcessPool,
     function: String,
     event: String,
-    reply: oneshot::Sender<FunctionOutcome>,
+    /// It is `None` for an asynchronous call, whose caller does not wait for the outcome.
+    reply: Option<oneshot::Sender<FunctionOutcome>>,
     _permit: SemaphorePermit<'a>,
 }
 
@@ -48,17 +50,11 @@ impl ProcessPool {
         Ok(ProcessPool { program, slots, permits: Semaphore::new(PROCESSES_MAX + WAITING_MAX) })
     }
 
-    /// Accepts a call, and returns it with the receiver of its outcome. The caller must run it.
-    /// Returns `None` if too many calls are waiting.
-    pub(super) fn accept(
-        &self,
-        function: &str,
-        event: String,
-    ) -> Option<(FunctionCall<'_>, oneshot::Receiver<FunctionOutcome>)> {
+    /// Accepts a call, which the caller must run. Returns `None` if too many calls are waiting.
+    pub(super) fn accept(&self, function: &str, event: String) -> Option<FunctionCall<'_>> {
         let permit = self.permits.try_acquire().ok()?;
-        let (reply, outcome) = oneshot::channel();
         let function = function.to_owned();
-        Some((FunctionCall { pool: self, function, event, reply, _permit: permit }, outcome))
+        Some(FunctionCall { pool: self, function, event, reply: None, _permit: permit })
     }
 
     /// Locks a slot. Waits briefly for the first one, and then takes any that is free.
@@ -71,18 +67,43 @@ impl ProcessPool {
 }
 
 impl FunctionCall<'_> {
-    /// Runs the call, and sends its outcome. If the process could not run the function, tries once
-    /// more with a new one.
-    pub(super) async fn run(self) {
+    /// Makes the call synchronous, and returns the receiver of its outcome.
+    pub(super) fn subscribe(&mut self) -> oneshot::Receiver<FunctionOutcome> {
+        let (reply, outcome) = oneshot::channel();
+        self.reply = Some(reply);
+        outcome
+    }
+
+    /// Runs the call, and reports its outcome.
+    pub(super) async fn run(mut self) {
+        let Some(reply) = self.reply.take() else {
+            // As at Lambda, an asynchronous call waits for its turn. Its caller cannot retry it.
+            let outcome = self.run_with_retry(self.pool.free_slot().await).await;
+            if let FunctionOutcome::Crashed(error) | FunctionOutcome::NotRun(error) = outcome {
+                let name = &self.function;
+                let text = format!("{name}: an asynchronous invocation failed: {error:.300}");
+                print::warning(&print::plain(&text));
+            }
+            return;
+        };
+
         let outcome = match timeout(WAIT_TIMEOUT, self.pool.free_slot()).await {
-            Ok(mut slot) => match self.run_in(&mut slot).await {
-                FunctionOutcome::NotRun(_) => self.run_in(&mut slot).await,
-                outcome => outcome,
-            },
+            Ok(slot) => self.run_with_retry(slot).await,
             Err(_) => FunctionOutcome::Throttled,
         };
         // The receiver may be gone, because the node has timed out.
-        let _ = self.reply.send(outcome);
+        let _ = reply.send(outcome);
+    }
+
+    /// Runs the call. If the process could not run the function, tries once more with a new one.
+    async fn run_with_retry(
+        &self,
+        mut slot: MutexGuard<'_, Option<FunctionProcess>>,
+    ) -> FunctionOutcome {
+        match self.run_in(&mut slot).await {
+            FunctionOutcome::NotRun(_) => self.run_in(&mut slot).await,
+            outcome => outcome,
+        }
     }
 
     /// Runs the call in the slot's process. Starts a new process if there is none, if it has

@@ -1,6 +1,7 @@
 // @ts-check
 // A client of Lambda's Runtime API that runs functions for `posthorn dev`, one invocation at a time.
 // The arguments are the file and, for --function, the handler.
+// It follows Lambda's current runtime, unless AWS_EXECUTION_ENV names one before Node.js 24. Only those have callbacks.
 import { randomBytes } from "node:crypto";
 import { once as nextEvent } from "node:events";
 import { existsSync, readFileSync, statSync } from "node:fs";
@@ -9,14 +10,24 @@ import https from "node:https";
 import Module, { createRequire, syncBuiltinESMExports } from "node:module";
 import { connect } from "node:net";
 import { basename, join } from "node:path";
+import { PassThrough } from "node:stream";
+import { text } from "node:stream/consumers";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { pathToFileURL, urlToHttpOptions } from "node:url";
 import { types } from "node:util";
 
 /** @typedef {(error?: unknown, result?: unknown) => void} Callback */
 /** @typedef {{ id: string, arn: string, deadline: number, traceId: string, event: string }} Invocation */
 
+const NO_CALLBACKS =
+  "Lambda has no callbacks since Node.js 24: return the result or a promise. For an older runtime, add --env AWS_EXECUTION_ENV=AWS_Lambda_nodejs22.x";
+// Libraries set this mark themselves, so it must be Lambda's.
+const STREAMING = Symbol.for("aws.lambda.runtime.handler.streaming");
+
 const [file, setting] = process.argv.slice(2);
 const { env } = process;
+const declaredVersion = /^AWS_Lambda_nodejs(\d+)/.exec(env.AWS_EXECUTION_ENV ?? "")?.[1];
+const hasCallbacks = Number(declaredVersion) < 24;
 const require = createRequire(file);
 const runtimeApi = new URL(`http://${env.AWS_LAMBDA_RUNTIME_API}`);
 // The function and its child processes must not take invocations.
@@ -35,15 +46,16 @@ let errorPath = "init/error";
 
 process.chdir(env.LAMBDA_TASK_ROOT ?? ".");
 env._HANDLER = setting ?? basename(file);
-env.AWS_EXECUTION_ENV = `AWS_Lambda_nodejs${parseInt(process.versions.node)}.x`;
+if (!declaredVersion) env.AWS_EXECUTION_ENV = `AWS_Lambda_nodejs${parseInt(process.versions.node)}.x`;
 env.AWS_LAMBDA_LOG_STREAM_NAME = `${new Date().toISOString().slice(0, 10).replaceAll("-", "/")}/[$LATEST]${hex(16)}`;
 
 process.on("beforeExit", () => onEmptyEventLoop?.());
 // The error stays uncaught, because only then Node.js prints the line of a syntax error.
 process.on("uncaughtExceptionMonitor", (error, origin) => {
-  const isRejection = isLoaded && origin === "unhandledRejection";
-  const isSyntax = !isLoaded && error instanceof SyntaxError;
-  const kind = isRejection ? "Runtime.UnhandledPromiseRejection" : isSyntax && "Runtime.UserCodeSyntaxError";
+  let kind;
+  if (!isLoaded) kind = error instanceof SyntaxError && "Runtime.UserCodeSyntaxError";
+  else if (!hasCallbacks) kind = "Runtime.ExitError";
+  else if (origin === "unhandledRejection") kind = "Runtime.UnhandledPromiseRejection";
   const body = kind ? runtimeError(kind, String(error)) : describe(error);
   // The function's own listener may keep the process alive, but the invocation will never end.
   if (errorPath) send("POST", errorPath, body, "Posthorn.Crashed");
@@ -51,6 +63,7 @@ process.on("uncaughtExceptionMonitor", (error, origin) => {
 
 if (env.POSTHORN_DEV_EMULATOR) redirectAws(new URL(env.POSTHORN_DEV_EMULATOR), new URL(env.POSTHORN_DEV_NODE ?? ""));
 if (env.POSTHORN_DEV_LAYERS) importFromLayers(env.POSTHORN_DEV_LAYERS.split(":"));
+if (!["1", "true"].includes(env.AWS_LAMBDA_NODEJS_NO_GLOBAL_AWSLAMBDA ?? "")) offerStreaming();
 const functions = await load();
 isLoaded = true;
 hasChangedFile();
@@ -105,23 +118,34 @@ function importFromLayers(layers) {
     }
     return resolveFilename.call(this, name, ...rest);
   };
-  const hooks = `
-    const places = ${JSON.stringify(places.map(([prefix, folder]) => [`${prefix}/`, `${pathToFileURL(folder)}/`]))};
-    export async function resolve(name, context, next) {
-      const attempts = places.map(([prefix, url]) => [name.startsWith(prefix) ? url + name.slice(prefix.length) : name, url]);
-      const isRelative = name.startsWith(".");
+  const urls = places.map(([prefix, folder]) => [`${prefix}/`, `${pathToFileURL(folder)}/`]);
+  // Node.js has had this function since 22.15.
+  Module.registerHooks?.({
+    resolve(name, context, next) {
+      if (name.startsWith(".") || !context.conditions.includes("import")) return next(name, context);
+      const attempts = urls.map(([prefix, url]) => [name.startsWith(prefix) ? url + name.slice(prefix.length) : name, url]);
       let firstError;
-      for (const [specifier, parentURL] of [[name, context.parentURL], ...(isRelative ? [] : attempts)]) {
+      for (const [specifier = name, parentURL] of [[name, context.parentURL], ...attempts]) {
         try {
-          return await next(specifier, { ...context, parentURL });
+          return next(specifier, { ...context, parentURL });
         } catch (error) {
           firstError ??= error;
         }
       }
       throw firstError;
-    }`;
-  // Node.js has had this function since 18.19.
-  Module.register?.(`data:text/javascript,${encodeURIComponent(hooks)}`);
+    },
+  });
+}
+
+/** Defines Lambda's global object, with which a function writes its result to a stream. */
+function offerStreaming() {
+  const streamifyResponse = (/** @type {Function} */ handler) => Object.assign(handler, { [STREAMING]: "response" });
+  /** @type {(stream: PassThrough, head: unknown) => PassThrough} Eight zero bytes separate the head from the body. */
+  const from = (stream, head) => {
+    stream.write(JSON.stringify(head) + "\0".repeat(8));
+    return stream;
+  };
+  Object.assign(globalThis, { awslambda: { streamifyResponse, HttpResponseStream: { from } } });
 }
 
 /**
@@ -151,6 +175,7 @@ function redirectAws(emulator, node) {
 
 /** @returns {Promise<Map<string | undefined, Function>>} */
 async function load() {
+  if (setting?.includes("..")) stop("Runtime.MalformedHandlerName", `Lambda rejects a handler with two dots, such as ${setting}: change FOLDER instead`);
   const module = await import(pathToFileURL(file).href).catch((error) => {
     const remedy = remedyFor(error);
     if (!remedy) throw error;
@@ -159,8 +184,11 @@ async function load() {
   const commonJs = require.cache[require.resolve(file)]?.exports;
   if (setting) {
     const keys = basename(setting).split(".").slice(1);
-    const handler = keys.reduce((object, key) => object?.[key], commonJs ?? module);
+    // The current runtime imports every file, and does not look into functions.
+    const find = (/** @type {any} */ root) => keys.reduce((part, key) => (hasCallbacks || typeof part === "object" ? part?.[key] : undefined), root);
+    const handler = hasCallbacks ? find(commonJs ?? module) : find(module) || find(module.default);
     if (typeof handler !== "function") stop("Runtime.HandlerNotFound", `${file} exports no function \`${keys.join(".")}\`: check HANDLER`);
+    if (hasRejectedCallback(handler)) stop("Runtime.CallbackHandlerDeprecated", `${setting} has a third parameter. ${NO_CALLBACKS}`);
     console.log(`loaded ${setting}`);
     return new Map([[env.AWS_LAMBDA_FUNCTION_NAME, handler]]);
   }
@@ -168,6 +196,11 @@ async function load() {
   const found = new Map(exported.filter(([, value]) => typeof value === "function"));
   console.log(`loaded functions: ${[...found.keys()].join(", ") || "none"}`);
   return found;
+}
+
+/** @param {Function} handler */
+function hasRejectedCallback(handler) {
+  return !hasCallbacks && handler.length >= 3 && !(STREAMING in handler);
 }
 
 /** Notices changes of JSON files, and of code outside the root. Other files may be the function's own data. */
@@ -199,16 +232,47 @@ async function invoke(invocation) {
   env.AWS_LAMBDA_LOG_GROUP_NAME = `/aws/lambda/${name}`;
   env._X_AMZN_TRACE_ID = invocation.traceId;
   try {
-    return { kind: "response", body: serialize(await call(handler, invocation)) };
+    if (hasRejectedCallback(handler)) throw namedError("Runtime.CallbackHandlerDeprecated", `${name} has a third parameter. ${NO_CALLBACKS}`);
+    const run = STREAMING in handler ? callWithStream : hasCallbacks ? callWithCallback : call;
+    return { kind: "response", body: await run(handler, JSON.parse(invocation.event), contextOf(invocation)) };
   } catch (error) {
     console.error(`${name} failed:`, remedyFor(error) ?? error);
+    if (error instanceof TypeError && /\.(succeed|fail|done) is not a function/.test(error.message)) console.error(NO_CALLBACKS);
     return { kind: "error", body: describe(error) };
   }
 }
 
-/** @param {Function} handler @param {Invocation} invocation */
-function call(handler, invocation) {
-  const event = JSON.parse(invocation.event);
+/** @param {Function} handler @param {unknown} event @param {object} context */
+async function call(handler, event, context) {
+  const result = await settled(handler(event, context));
+  // As at Lambda, a rejection that nobody handles has time to end the process.
+  await nextTurn();
+  return serialize(result);
+}
+
+/** The Invoke API returns the whole stream at once. @param {Function} handler @param {unknown} event @param {object} context */
+async function callWithStream(handler, event, context) {
+  const stream = Object.assign(new PassThrough(), { setContentType() {} });
+  // Lambda accepts any value, and writes it as JSON.
+  const write = /** @type {Function} */ (stream.write.bind(stream));
+  stream.write = (/** @type {unknown} */ chunk, /** @type {unknown[]} */ ...rest) =>
+    write(typeof chunk === "string" || chunk instanceof Uint8Array ? chunk : JSON.stringify(chunk), ...rest);
+  const returned = handler(event, stream, context);
+  if (typeof returned?.then !== "function") throw new Error("a function that streams its result must be async");
+  const [body] = await settled(Promise.all([text(stream), returned]));
+  return body;
+}
+
+/** Waits for a result. Fails if nothing is left that could produce it, because Lambda's process then exits. @param {any} result */
+function settled(result) {
+  return new Promise((resolve, reject) => {
+    onEmptyEventLoop = () => reject(namedError("Runtime.ExitError", "the function waits for a promise or a stream that can never end"));
+    Promise.resolve(result).then(resolve, reject);
+  });
+}
+
+/** Calls a function as the runtimes before Node.js 24 do. @param {Function} handler @param {unknown} event @param {object} basics */
+function callWithCallback(handler, event, basics) {
   return new Promise((resolve, reject) => {
     let isAnswered = false;
     /** @type {(answer: Callback) => Callback} Only the first answer counts. */
@@ -224,9 +288,8 @@ function call(handler, invocation) {
       else resolve(result);
     });
     const context = {
-      ...identify(invocation),
+      ...basics,
       callbackWaitsForEmptyEventLoop: true,
-      getRemainingTimeInMillis: () => invocation.deadline - Date.now(),
       done,
       succeed: (/** @type {unknown} */ result) => done(null, result),
       fail: (/** @type {unknown} */ error) => done(error ?? "handled"),
@@ -236,16 +299,14 @@ function call(handler, invocation) {
     try {
       const returned = handler(event, context, callback);
       if (typeof returned?.then === "function") returned.then(context.succeed, context.fail);
-      // Lambda accepts a plain result since Node.js 24.
-      else if (returned?.constructor === Object) context.succeed(returned);
     } catch (error) {
       callback(error);
     }
-  });
+  }).then(serialize);
 }
 
 /** @param {Invocation} invocation */
-function identify(invocation) {
+function contextOf(invocation) {
   return {
     functionName: env.AWS_LAMBDA_FUNCTION_NAME,
     functionVersion: env.AWS_LAMBDA_FUNCTION_VERSION,
@@ -254,6 +315,8 @@ function identify(invocation) {
     logStreamName: env.AWS_LAMBDA_LOG_STREAM_NAME,
     invokedFunctionArn: invocation.arn,
     awsRequestId: invocation.id,
+    xRayTraceId: hasCallbacks ? undefined : invocation.traceId,
+    getRemainingTimeInMillis: () => invocation.deadline - Date.now(),
   };
 }
 
@@ -262,8 +325,13 @@ function serialize(result) {
   try {
     return JSON.stringify(result) ?? "null";
   } catch (cause) {
-    throw new Error("Unable to stringify response body", { cause });
+    throw namedError(hasCallbacks ? "Error" : "Runtime.JSONStringifyError", "Unable to stringify response body", cause);
   }
+}
+
+/** @param {string} name @param {string} message @param {unknown} [cause] */
+function namedError(name, message, cause) {
+  return Object.assign(new Error(message, cause ? { cause } : {}), { name });
 }
 
 /** @param {any} error */
