@@ -177,13 +177,15 @@ async fn connect_sends_headers_and_offers_subprotocols() {
     let url = format!("ws://{}/dev", listener.local_addr().unwrap());
     let headers = ["--header", "Authorization: Bearer a:b", "--header", "host: chat.example"];
     let subprotocols = ["--subprotocol", "bearer", "--subprotocol", "bearer.t"];
-    let arguments = [&["connect", &url][..], &headers, &subprotocols].concat();
+    let arguments =
+        [&["connect", &url, "--header", "X-Name: Zoë"][..], &headers, &subprotocols].concat();
     let server = async {
         let (stream, _) = within("a client", listener.accept()).await.unwrap();
         let answer = |request: &Request, mut response: Response| {
             let header = |name| request.headers().get(name).unwrap().to_str().unwrap();
             assert_eq!(header("authorization"), "Bearer a:b");
             assert_eq!(header("host"), "chat.example");
+            assert_eq!(request.headers()["x-name"].as_bytes(), "Zoë".as_bytes());
             assert_eq!(header("sec-websocket-protocol"), "bearer, bearer.t");
             let selected = "bearer".parse().unwrap();
             response.headers_mut().insert("sec-websocket-protocol", selected);

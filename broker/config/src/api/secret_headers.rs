@@ -57,7 +57,7 @@ fn read_value(key: &str, rights: DefinitionRights<'_>, file: &Path) -> Result<He
     let reader = Secrets { folder: Path::new(""), environment: &[] };
     let text = reader.in_file(key, &path)?;
 
-    match HeaderValue::from_str(&text) {
+    match HeaderValue::from_bytes(text.as_bytes()) {
         Ok(mut value) if value.len() <= VALUE_BYTES_MAX => {
             value.set_sensitive(true);
             Ok(value)

@@ -244,7 +244,8 @@ async fn dial(
 pub(crate) fn header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
     let (name, value) = text.split_once(':').ok_or("expected 'Name: value'")?;
     let name = name.trim().parse::<HeaderName>().map_err(|error| error.to_string())?;
-    let value = value.trim().parse::<HeaderValue>().map_err(|error| error.to_string())?;
+    let value =
+        HeaderValue::from_bytes(value.trim().as_bytes()).map_err(|error| error.to_string())?;
     Ok((name, value))
 }
 

@@ -33,7 +33,7 @@ async fn only_the_backend_gets_the_secret_and_its_file_can_be_replaced() {
     write(&cluster, "secrets/backend.header", "sesame-3\nsesame-4\n");
     await_problems(&cluster, 0, "secret", &["chat"]).await;
     await_answer(&cluster, 0, "/chat/prod", "sesame-2").await;
-    write(&cluster, "secrets/backend.header", "sesame-5");
+    write(&cluster, "secrets/backend.header", "sesame-ü");
 
     // Nor can a template replace it.
     let integration = &mut api["integrations"]["x"];
@@ -42,7 +42,7 @@ async fn only_the_backend_gets_the_secret_and_its_file_can_be_replaced() {
     integration["request_templates"] =
         json!({ "$default": "#set($context.requestOverride.header.X-Api-Key = 'forged')" });
     let changed = deployer.deploy("chat", &api).await;
-    await_answer(&cluster, 0, "/chat/prod", "sesame-5").await;
+    await_answer(&cluster, 0, "/chat/prod", "sesame-ü").await;
 
     let stored = deployer.get("chat", 2).await.unwrap();
     let shown = format!("{changed:?} {stored:?} {}", cluster.node(0).log());
