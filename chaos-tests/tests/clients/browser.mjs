@@ -5,10 +5,12 @@ import { createRequire } from "node:module";
 const { chromium } = createRequire(`${process.env.NODE_PATH}/`)("playwright-core");
 // `pictures` is a folder, or empty.
 const [executablePath, url, pictures, ...others] = process.argv.slice(2);
-const browser = await chromium.launch({ executablePath, args: ["--no-sandbox"] });
-const context = await browser.newContext({ viewport: { width: 1280, height: 760 }, deviceScaleFactor: 2 });
+// An emulated GPU and the resolution of the pictures would take most of a test's CPU time.
+const browser = await chromium.launch({ executablePath, args: ["--no-sandbox", "--disable-gpu"] });
+const context = await browser.newContext({ viewport: { width: 1280, height: 760 }, deviceScaleFactor: pictures ? 2 : 1 });
 const problems = [];
 const requests = [];
+let hasFailed = false;
 
 /** What the test passes to the script. */
 export const values = others;
@@ -59,8 +61,17 @@ export async function fitsOnPhone(page, name) {
   await page.setViewportSize({ width: 1280, height: 760 });
 }
 
+/** Runs one check of a script. If it fails, the others still run, and `end` fails. */
+export async function attempt(name, body) {
+  await body().catch((error) => {
+    console.error(`${name}: ${error.stack}\n`);
+    hasFailed = true;
+  });
+}
+
 /** Returns the URLs of all requests. `isExpected` says which errors the pages may have. */
 export async function end(isExpected = () => false) {
+  if (hasFailed) process.exit(1);
   assert.deepEqual(problems.filter((problem) => !isExpected(problem)), []);
   const hosts = new Set(requests.map((request) => new URL(request).host));
   assert.deepEqual([...hosts], [new URL(url).host], "the page loads nothing from other hosts");

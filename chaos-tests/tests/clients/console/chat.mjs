@@ -2,14 +2,13 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 
-import { end, open, values } from "../browser.mjs";
+import { attempt, end, open, values } from "../browser.mjs";
 
 export const nodes = JSON.parse(values[0]);
 const page = await open("/");
 // After this, no call without a token is on its way.
 await page.getByRole("heading", { name: "Sign in" }).waitFor();
 const origin = new URL(page.url()).origin;
-const failures = [];
 let clients = [];
 
 export const dialog = page.getByRole("dialog");
@@ -51,9 +50,9 @@ export async function visit(address, principal = "root") {
   await page.reload();
 }
 
-/** Runs one check. The others still run if it fails. */
+/** Runs one check, and then closes its clients. */
 export async function check(name, body) {
-  await body(page).catch((error) => failures.push(`${name}: ${error.stack}`));
+  await attempt(name, () => body(page));
   await page.unrouteAll({ behavior: "ignoreErrors" });
   const open = clients.map(({ socket }) => socket).filter(({ readyState }) => readyState !== WebSocket.CLOSED);
   const closed = open.map((socket) => once(socket, "close"));
@@ -62,10 +61,4 @@ export async function check(name, body) {
   clients = [];
 }
 
-export async function finish() {
-  if (failures.length) {
-    console.error(failures.join("\n\n"));
-    process.exit(1);
-  }
-  await end((problem) => /status of 40[0134]|ERR_FAILED/.test(problem));
-}
+export const finish = () => end((problem) => /status of 40[0134]|ERR_FAILED/.test(problem));

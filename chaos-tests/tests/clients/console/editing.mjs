@@ -1,10 +1,11 @@
 // A team that may deploy every API, in tabs and at the command line. `editing.rs` starts its node.
+import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { promisify } from "node:util";
 
-import { open, values, write } from "../browser.mjs";
+import { attempt, open, values, write } from "../browser.mjs";
 import { button, review } from "./deploying.mjs";
 
 const [binary, address] = values;
@@ -33,6 +34,26 @@ export async function signIn(hash) {
   await write(page, "Token", "team");
   return page;
 }
+
+/** Runs one check in a new tab, which shows the form for a new API. Then removes the API `chat`. */
+export async function check(name, body) {
+  const page = await signIn("#edit");
+  await page.getByLabel("API name").fill("chat");
+  await attempt(name, () => body(page));
+  for (const tab of page.context().pages()) {
+    await tab.unrouteAll({ behavior: "ignoreErrors" });
+    await tab.close();
+  }
+  const isAbsent = (error) => assert.match(error.stderr, /has no deployment/);
+  for (const stage of ["dev", "prod"]) await posthorn("apis", "remove", `chat/${stage}`).catch(isAbsent);
+}
+
+/** An API with these stages, whose backend is a mock. */
+export const mockApi = (stages = { dev: { clients: ["plain"] } }) => ({
+  routes: { $default: { target: "integrations/backend" } },
+  integrations: { backend: { integration_type: "MOCK" } },
+  stages,
+});
 
 /** Shows a view afresh, also if it is the current one. */
 export const go = (page, hash) =>
