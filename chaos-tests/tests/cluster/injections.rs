@@ -21,6 +21,7 @@ async fn a_client_cannot_control_the_request_to_a_backend() {
 
     for (message, frame) in [
         (r#"{"action":"note","kind":"number","text":"1, \"user\": \"ben\""}"#, INTERNAL),
+        (r#"{"action":"note","kind":"graphql","text":"1, admin: true"}"#, INTERNAL),
         (r#"{"action":"note","user":"ben"}"#, INTERNAL),
         (r#"{"action":"store","TableName":"secrets"}"#, INTERNAL),
         (r#"{"action":"pay","amount":5000,"amount":1}"#, "Bad request body"),
@@ -42,6 +43,11 @@ async fn a_client_cannot_control_the_request_to_a_backend() {
     client.send(r#"{"action":"note","kind":"framed","text":"', 'user': 'ben"}"#).await;
     let framed = r"42['note', {'user': 'ann', 'text': '\', \'user\': \'ben'}]";
     assert_eq!(server.request().await.text(), framed);
+    client.send(r#"{"action":"note","kind":"partiql","text":"' OR ''='"}"#).await;
+    let statement = r#"{"Statement": "DELETE FROM notes WHERE text = ''' OR ''''='''"}"#;
+    assert_eq!(server.request().await.text(), statement);
+    client.send(r#"{"action":"note","kind":"replaced","note":["TEXT"],"text":"a\",\"b"}"#).await;
+    assert_eq!(server.request().await.text(), r#"["a\",\"b"]"#);
 
     // A response that selects no template is withheld. That is an error only if a reply is due.
     client.send(r#"{"action":"tell","requestId":"1"}"#).await;

@@ -21,6 +21,10 @@ apis:
           escaped: '{"user": "ann", "text": "$util.escapeJavaScript($input.path("$.text"))"}'
           number: '{"user": "ann", "text": $input.path("$.text")}'
           framed: "42['note', {'user': 'ann', 'text': '$input.path('$.text')'}]"
+          graphql: '{"query": "mutation { add(n: $input.path("$.text")) }"}'
+          partiql: |-
+            {"Statement": "DELETE FROM notes WHERE text = '$input.path('$.text')'"}
+          replaced: '$input.json("$.note").replace("TEXT", $input.path("$.text"))'
       profile:
         integration_type: HTTP
         integration_uri: "{server}/profile"

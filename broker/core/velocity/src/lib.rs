@@ -16,7 +16,7 @@
 //!
 //! * No template can panic, run forever or use unlimited memory: see [`RenderLimits`].
 //! * Rendering has no side effects and depends only on its arguments.
-//! * A printed value cannot change the members of the JSON or the form around it.
+//! * A printed value cannot change the JSON, form, SQL or GraphQL around it.
 //!
 //! Checked by `no_template_panics_or_runs_without_bound`,
 //! `no_statement_panics_or_runs_without_bound`, `no_template_costs_more_than_its_budget` and
@@ -203,6 +203,11 @@ pub enum RenderFault {
     PartlyEscaped,
     #[error("this value would add parameters to the form. Use `$util.urlEncode`")]
     AddsParameters,
+    #[error(
+        "this value would change the statement around it. Pass it in GraphQL's `variables`, or as \
+         a parameter of the SQL"
+    )]
+    ChangesStatement,
     #[error("this value repeats a name that the template sets itself")]
     RepeatsName,
     #[error("not base64")]

@@ -3,6 +3,8 @@
 //!
 //! A flaw never makes a template invalid, because messages may never reach its place.
 
+mod queries;
+
 use std::fmt;
 
 use posthorn_types::limits::budget::Budget;
@@ -45,6 +47,11 @@ pub enum FlawKind {
     ResponseOverride,
     #[error("a string, a number, a list or a calculation is always false as a condition")]
     ConstantCondition,
+    #[error(
+        "a client could change this query, because its language is unknown. Pass the value in a \
+         member of its own, like GraphQL's `variables` or PartiQL's `Parameters`"
+    )]
+    UnknownQuery,
     #[error("differs from API Gateway: {0}")]
     Differs(JavaDifference),
 }
@@ -86,6 +93,9 @@ pub(super) fn find(nodes: &[TemplateNode]) -> Vec<Flaw> {
         TreePart::Expression(expression) => finder.check_expression(expression),
         TreePart::Reference(reference) => finder.check_reference(reference),
     });
+    for at in queries::unprotected_references(nodes) {
+        finder.add(at, FlawKind::UnknownQuery);
+    }
     finder.found
 }
 

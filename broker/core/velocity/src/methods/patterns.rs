@@ -35,8 +35,8 @@ impl Heap {
         let groups = if replacement.contains('$') { GroupMode::Capture } else { GroupMode::Skip };
         let mut search = pattern.search(text, groups);
 
-        let source = self.marked(text)?;
-        let new = self.new_text(&source, replacement)?;
+        let mut source = self.marked(text)?;
+        let new = self.new_text(&mut source, replacement)?;
         let mut replaced = Output::default();
         // The text before this offset is already handled.
         let mut copied = 0;

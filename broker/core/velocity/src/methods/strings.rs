@@ -277,8 +277,8 @@ impl Heap {
     /// Replaces all occurrences of the literal text `old`.
     fn replace_text(&mut self, text: &Text, old: &str, new: &Text) -> RenderResult<Value> {
         self.pay(steps_to_search(text, old))?;
-        let source = self.marked(text)?;
-        let replacement = self.new_text(&source, new)?;
+        let mut source = self.marked(text)?;
+        let replacement = self.new_text(&mut source, new)?;
         let mut replaced = Output::default();
         let mut copied = 0;
         for (at, _) in text.match_indices(old) {

@@ -8,6 +8,7 @@ mod flaws;
 mod language;
 mod methods;
 mod missing;
+mod statements;
 mod structure;
 mod variables;
 

@@ -80,6 +80,11 @@ const TEMPLATES: &[(&str, Reader, Passing)] = {
         (r#"{"user": "ann", "text": '$text'}"#, single_quoted, Exact),
         (r#"{"user": "ann", "text": "$input.path('$').text.toLowerCase().split('@')[0]"}"#, object, Checked),
         (r##"#set($b = $util.base64Decode('eyJ1c2VyIjoiYW5uIn0='))$b.substring(0, 13), "text": "$text"}"##, object, Exact),
+        (r#"$util.base64Decode('eyJ1c2VyIjoiYW5uIiwidGV4dCI6IlQifQ==').replace("T", $text)"#, object, Exact),
+        (r#"$util.base64Decode('eyJ1c2VyIjoiYW5uIiwidGV4dCI6IlQifQ==').replace("T", $safe)"#, object, Exact),
+        (r#"$util.base64Decode('eyJ1c2VyIjoiYW5uIiwidGV4dCI6IlQifQ==').replace('"T"', $text)"#, object, Checked),
+        (r#"$util.base64Decode('eyJ1c2VyIjoiYW5uIn0=').replace("}", ",""text"":""$text""}")"#, object, Exact),
+        (r#"{"input": "$util.base64Decode('eyJ1c2VyIjoiYW5uIiwidGV4dCI6IlQifQ==').replace("T", $text)"}"#, object_in_object, Exact),
         ("user=ann&text=$text", form, Exact),
         ("Body=%7B%22user%22:%22ann%22,%22text%22:%22$util.urlEncode($safe)%22%7D", object_in_form, Exact),
         (r#"{"user": "ann", "text": "$util.urlDecode($util.urlEncode($safe))"}"#, object, Exact),
@@ -261,6 +266,23 @@ fn a_value_that_cannot_be_repaired_fails() {
     ] {
         assert_eq!(render_text(template, text), Err(fault), "{template}");
     }
+}
+
+#[test]
+fn a_value_that_replaces_a_part_of_a_clients_json_adds_no_members() {
+    let render = |call: &str, body: &str| {
+        let template = format!("#set($name = $input.path('$.name'))$input.body.{call}");
+        try_render_body(&template, body, RenderLimits::default())
+    };
+    let body = r#"{"n":1,"to":"NAME","name":"\",\"n\":\"9"}"#;
+    let output = r#"{"n":1,"to":"\",\"n\":\"9","name":"\",\"n\":\"9"}"#;
+    assert_eq!(render("replace('NAME', $name)", body).unwrap(), output);
+    assert_eq!(render("replaceAll('NAME', $name)", body).unwrap(), output);
+    assert_eq!(render("replace('1', $name)", body), Err(RenderFault::NotJsonValue));
+
+    let add = r#"replaceFirst('\{', "{""user"":""$name"",")"#;
+    assert_eq!(render(add, r#"{"name":"it's"}"#).unwrap(), r#"{"user":"it's","name":"it's"}"#);
+    assert_eq!(render(add, r#"{"name":"\"","user":"ben"}"#), Err(RenderFault::RepeatsName));
 }
 
 #[test]

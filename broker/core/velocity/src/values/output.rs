@@ -13,23 +13,12 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use posthorn_types::json;
-
 use crate::syntax::tree::{Position, Text};
 use crate::values::encoding::{Encoding, Escapings};
 use crate::values::heap::{Heap, RenderResult, Value};
-use crate::{Recipient, RenderFault};
 
 /// The charge to the budget for copying an insertion.
-const INSERTION_STEPS: usize = 10;
-/// The charge for converting a part of a text, besides that for its bytes.
-const PART_STEPS: usize = 100;
-/// The charge for each byte of a converted text.
-const CONVERTED_BYTE_STEPS: usize = 4;
-/// The charge for each byte that is read to recognize a separator.
-const SEPARATOR_BYTE_STEPS: usize = 3;
-/// The charge for each byte of an object whose names are compared.
-const OBJECT_BYTE_STEPS: usize = 30;
+pub(super) const INSERTION_STEPS: usize = 10;
 /// How many bytes can be searched for escapes in one step.
 const SEARCHED_BYTES_PER_STEP: usize = 4;
 
@@ -55,26 +44,8 @@ pub(crate) struct Insertion {
 pub(crate) struct MarkedText<'a> {
     pub text: &'a str,
     /// `None` if nothing is known about the string.
-    insertions: Option<Rc<[Insertion]>>,
+    pub(super) insertions: Option<Rc<[Insertion]>>,
     at: Option<Position>,
-}
-
-/// The string that replaces the matches in another one.
-#[derive(Debug)]
-pub(crate) struct NewText<'a> {
-    marked: MarkedText<'a>,
-    role: Role,
-}
-
-/// The effect of a replacement on an insertion that has the match.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Role {
-    /// It becomes a part of the insertion.
-    Part,
-    /// It stays own text, and so splits the insertion into several values.
-    Separator,
-    /// It separates values in an insertion that has its own quotes, and is checked as a whole.
-    InnerSeparator,
 }
 
 impl MarkedText<'_> {
@@ -83,7 +54,7 @@ impl MarkedText<'_> {
         self.insertions.is_some()
     }
 
-    fn is_own_text(&self) -> bool {
+    pub(super) fn is_own_text(&self) -> bool {
         matches!(self.insertions.as_deref(), Some([]))
     }
 
@@ -94,7 +65,7 @@ impl MarkedText<'_> {
     }
 
     /// Returns each part of the string, with its insertion unless it is own text.
-    fn parts(&self) -> impl Iterator<Item = (&str, Option<Insertion>)> {
+    pub(super) fn parts(&self) -> impl Iterator<Item = (&str, Option<Insertion>)> {
         let text = self.text;
         let whole = self.insertions.is_none().then(|| Insertion {
             bytes: 0..text.len(),
@@ -112,16 +83,13 @@ impl MarkedText<'_> {
         pairs.chain([(&text[end..], None)])
     }
 
-    /// Whether an insertion looks like JSON that has strings in these quotes.
-    fn has_inserted_strings(&self, quote: char) -> bool {
-        self.parts().any(|(part, insertion)| {
-            insertion.is_some()
-                && part.trim_ascii_start().trim_start_matches(['[', '{', ' ']).starts_with(quote)
-        })
+    /// Returns the own text with `0` for each insertion.
+    pub(super) fn outline(&self) -> String {
+        self.parts().map(|(part, insertion)| if insertion.is_some() { "0" } else { part }).collect()
     }
 
     /// Returns the place of `part`, which must be a slice of the string, or empty.
-    fn place_of(&self, part: &str) -> Range<usize> {
+    pub(super) fn place_of(&self, part: &str) -> Range<usize> {
         if part.is_empty() {
             return 0..0;
         }
@@ -161,7 +129,7 @@ impl Heap {
         Ok(())
     }
 
-    fn pay_to_search(&mut self, text: &str) -> RenderResult<()> {
+    pub(super) fn pay_to_search(&mut self, text: &str) -> RenderResult<()> {
         self.pay(INSERTION_STEPS + text.len() / SEARCHED_BYTES_PER_STEP)
     }
 
@@ -195,127 +163,6 @@ impl Heap {
             let bytes = moved(bytes.start)..moved(bytes.end);
             let at = at.or(source.at);
             self.add_insertion(out, Insertion { bytes, at, escapings: *escapings })?;
-        }
-        Ok(())
-    }
-
-    /// Looks up a replacement for matches in `source`. It is a separator if it is all own text, and
-    /// ends one value and begins the next, like `","` or `&id=`.
-    pub fn new_text<'a>(
-        &mut self,
-        source: &MarkedText<'_>,
-        text: &'a Text,
-    ) -> RenderResult<NewText<'a>> {
-        let marked = self.marked(text)?;
-        if !marked.is_own_text() {
-            return Ok(NewText { marked, role: Role::Part });
-        }
-        self.pay(text.len() * SEPARATOR_BYTE_STEPS)?;
-        let is_between_strings = |quote: &char| {
-            let rest = text.trim_start_matches('\\').strip_prefix(*quote).unwrap_or_default();
-            rest.ends_with(*quote) && rest.trim_ascii_start().starts_with([',', ':', ']', '}'])
-        };
-        let role = if let Some(quote) = ['"', '\''].into_iter().find(is_between_strings) {
-            self.pay(source.text.len() * SEPARATOR_BYTE_STEPS)?;
-            if source.has_inserted_strings(quote) { Role::InnerSeparator } else { Role::Separator }
-        } else if text.starts_with('&') && text.ends_with('=') {
-            Role::Separator
-        } else {
-            Role::Part
-        };
-        Ok(NewText { marked, role })
-    }
-
-    /// Appends `part`, which is a slice of `new`, in place of the bytes `old` of `source`. Unless
-    /// it is a separator, it remains part of an insertion that those bytes overlap. Otherwise a
-    /// client could obtain a quote as own text.
-    pub fn write_replacement(
-        &mut self,
-        out: &mut Output,
-        source: &MarkedText<'_>,
-        old: &Range<usize>,
-        new: &NewText<'_>,
-        part: &str,
-    ) -> RenderResult<()> {
-        let around = match source.insertions.as_ref().map(|parts| overlapping(parts, old)) {
-            _ if new.role == Role::Separator => return self.write_part(out, &new.marked, part),
-            Some([]) => return self.write_part(out, &new.marked, part),
-            Some([first, ..]) => first.clone(),
-            None => Insertion { bytes: old.clone(), at: None, escapings: Escapings::ASSUMED },
-        };
-
-        let old = &source.text[old.clone()];
-        self.pay_to_search(old)?;
-        self.pay_to_search(part)?;
-        let place = new.marked.place_of(part);
-        let escapings = match new.marked.insertions.as_ref().map(|all| overlapping(all, &place)) {
-            Some([first, others @ ..]) => {
-                self.pay(others.len() * INSERTION_STEPS)?;
-                others.iter().fold(first.escapings, |all, next| all.joined_with(next.escapings))
-            }
-            _ => around.escapings.of_replacement(old, part),
-        };
-        let start = out.text.len();
-        self.append(&mut out.text, part)?;
-        self.insert_from(out, start, around.at, escapings)?;
-        if new.role == Role::InnerSeparator
-            && let Some(last) = out.insertions.last_mut()
-        {
-            // Inside a string, the separator would be escaped, and so become a part of one value.
-            last.escapings = last.escapings.mixed(Encoding::DoubleQuoted);
-        }
-        Ok(())
-    }
-
-    /// Turns the result of replacing matches in `source` into a string. If decoding it gives
-    /// `source` again, the template has escaped that by hand.
-    pub fn finish_replaced(
-        &mut self,
-        mut out: Output,
-        source: &MarkedText<'_>,
-        new: &NewText<'_>,
-    ) -> RenderResult<Value> {
-        self.pay_to_search(source.text)?;
-        self.pay(out.insertions.len() * INSERTION_STEPS)?;
-        for (encoding, sign) in [(Encoding::DoubleQuoted, '\\'), (Encoding::Form, '%')] {
-            let is_escaped = new.marked.text.contains(sign)
-                && source.text.contains(sign)
-                && self.budget.with_temporary_memory(|budget| {
-                    encoding.decode_leniently(&out.text, budget).map(|text| text == source.text)
-                })?;
-            if is_escaped {
-                for insertion in &mut out.insertions {
-                    insertion.escapings = insertion.escapings.after_encoding(encoding);
-                }
-            }
-        }
-        if new.marked.is_own_text() && new.marked.text == "''" {
-            for insertion in &mut out.insertions {
-                insertion.escapings.has_doubled_apostrophes = true;
-            }
-        }
-        self.check_added_member(&out.text, new)?;
-        self.finish_output(out)
-    }
-
-    /// Fails if a replacement such as `{"user": "ann",` has put a member before a client's member
-    /// of the same name.
-    fn check_added_member(&mut self, result: &str, new: &NewText<'_>) -> RenderResult<()> {
-        let Some(members) = new.marked.text.strip_prefix('{') else { return Ok(()) };
-        if !new.marked.has_own_text() {
-            return Ok(());
-        }
-        self.pay(PART_STEPS + (members.len() + result.len()) * OBJECT_BYTE_STEPS)?;
-        let added = format!("{{{}}}", members.trim_ascii_end().trim_end_matches(','));
-        let (Ok(added), Ok(object)) = (json::parse(&added), json::parse(result)) else {
-            return Ok(());
-        };
-        for (name, _) in added.members() {
-            self.pay(PART_STEPS + result.len() * OBJECT_BYTE_STEPS)?;
-            let name = name.decode();
-            if object.members().filter(|(other, _)| other.decode() == name).count() > 1 {
-                return Err(RenderFault::RepeatsName);
-            }
         }
         Ok(())
     }
@@ -382,95 +229,6 @@ impl Heap {
         self.finish_output(out)
     }
 
-    /// Converts each part of a string on its own. `convert` also returns the new escapings.
-    pub fn convert_parts(
-        &mut self,
-        source: &MarkedText<'_>,
-        mut convert: impl FnMut(&mut Heap, &str, Escapings) -> RenderResult<(String, Escapings)>,
-    ) -> RenderResult<Output> {
-        let mut out = Output::default();
-        self.pay_to_search(source.text)?;
-        for (part, insertion) in source.parts().filter(|(part, _)| !part.is_empty()) {
-            self.pay(PART_STEPS)?;
-            let escapings = insertion.as_ref().map_or(Escapings::ASSUMED, |part| part.escapings);
-            let (converted, escapings) = convert(self, part, escapings)?;
-            let start = out.text.len();
-            self.append(&mut out.text, &converted)?;
-            if let Some(Insertion { at, .. }) = insertion {
-                self.insert_from(&mut out, start, at, escapings)?;
-            }
-        }
-        Ok(out)
-    }
-
-    /// Returns a string with its characters escaped by `convert`, for `encoding`. It keeps its
-    /// insertions, because a part of a JSON text can be protected only together with the rest.
-    pub fn converted(
-        &mut self,
-        text: &Text,
-        encoding: Encoding,
-        convert: fn(&str) -> String,
-    ) -> RenderResult<Value> {
-        let text = self.protected_if_complete(text)?;
-        let source = self.marked(&text)?;
-        self.pay_to_search(&text)?;
-        let mut out = Output::default();
-        // The quotes of such JSON would become insertions. It is protected already.
-        let is_single_quoted = is_bracketed(&text)
-            && source.parts().any(|(part, insertion)| insertion.is_none() && part.contains('\''));
-        if is_single_quoted {
-            self.append_converted(&mut out.text, &text, CONVERTED_BYTE_STEPS, convert)?;
-            return self.finish(out.text).map(Value::Text);
-        }
-
-        for (part, insertion) in source.parts() {
-            let Some(Insertion { at, escapings, .. }) = insertion else {
-                self.convert_own_text(&mut out, part, convert)?;
-                continue;
-            };
-            let start = out.text.len();
-            self.append_converted(&mut out.text, part, CONVERTED_BYTE_STEPS, convert)?;
-            self.insert_from(&mut out, start, at, escapings.after_encoding(encoding))?;
-        }
-        self.finish_output(out)
-    }
-
-    /// Appends converted own text. Its apostrophes become insertions, because `\'` is invalid in
-    /// JSON, and only insertions are repaired.
-    fn convert_own_text(
-        &mut self,
-        out: &mut Output,
-        own: &str,
-        convert: fn(&str) -> String,
-    ) -> RenderResult<()> {
-        for (index, part) in own.split('\'').enumerate() {
-            self.pay(2 * INSERTION_STEPS)?;
-            if index > 0 {
-                self.pay(4 * INSERTION_STEPS)?;
-                self.write_insertion(out, &convert("'"), None)?;
-            }
-            self.append_converted(&mut out.text, part, CONVERTED_BYTE_STEPS, convert)?;
-        }
-        Ok(())
-    }
-
-    /// Returns a string with its JSON protected, for a method that would hide its structure.
-    pub fn protected(&mut self, text: &Text) -> RenderResult<Text> {
-        let source = self.marked(text)?;
-        if !source.has_own_text() {
-            return Ok(Text::clone(text));
-        }
-        let mut out = Output::default();
-        self.write_part(&mut out, &source, text)?;
-        let out = self.protect(out, Recipient::Client).map_err(|violation| violation.why)?;
-        self.finish_text(out)
-    }
-
-    /// Like [`Heap::protected`], but only for a string that is a whole object or array.
-    pub fn protected_if_complete(&mut self, text: &Text) -> RenderResult<Text> {
-        if is_bracketed(text) { self.protected(text) } else { Ok(Text::clone(text)) }
-    }
-
     /// Like [`Heap::finish_text`], but returns a value.
     pub fn finish_output(&mut self, out: Output) -> RenderResult<Value> {
         self.finish_text(out).map(Value::Text)
@@ -504,13 +262,11 @@ impl Heap {
     }
 }
 
-/// Whether a text begins and ends like a JSON object or array.
-pub(super) fn is_bracketed(text: &str) -> bool {
-    matches!(text.trim_ascii().as_bytes(), [b'{', .., b'}'] | [b'[', .., b']'])
-}
-
 /// Returns the insertions that overlap these bytes.
-fn overlapping<'a>(insertions: &'a [Insertion], bytes: &Range<usize>) -> &'a [Insertion] {
+pub(super) fn overlapping<'a>(
+    insertions: &'a [Insertion],
+    bytes: &Range<usize>,
+) -> &'a [Insertion] {
     let rest = &insertions[insertions.partition_point(|part| part.bytes.end <= bytes.start)..];
     &rest[..rest.partition_point(|part| part.bytes.start < bytes.end)]
 }

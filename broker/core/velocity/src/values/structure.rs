@@ -1,5 +1,5 @@
-//! Keeps the [insertions](super::output) of a text from changing the JSON or the form that the
-//! template's own text describes.
+//! Keeps the [insertions](super::output) of a text from changing the JSON, the form or the
+//! statement that the template's own text describes.
 //!
 //! | Place of an insertion | Rule |
 //! |---|---|
@@ -8,6 +8,8 @@
 //! | In a form's value | Is encoded if it has an `&`, or a `%` or `+` that is no escape of the template's |
 //! | In a string or a form | Must not be escaped only in part |
 //! | In a name | Must not repeat a name of its object, or a form's own name |
+//! | In a string of SQL | Its apostrophes are doubled. Must not end the string in any dialect |
+//! | Elsewhere in SQL or GraphQL | Must be one value, or all that is between two brackets |
 //!
 //! The rules also apply to JSON inside other text, such as Socket.IO's `42["chat", …]`, or the
 //! string `input` for a state machine.
@@ -23,34 +25,28 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use posthorn_jsonpath::document::SCAN_STEPS;
-use posthorn_types::json::{self, quoted::plain_end};
+use posthorn_types::json;
 use posthorn_types::limits::budget::{Budget, OverBudget};
 
-use crate::syntax::tree::Position;
-use crate::values::encoding::{Encoding, Escapings};
+use crate::values::encoding::Encoding;
 use crate::values::heap::Heap;
+use crate::values::inserted::{Inserted, PART_STEPS, Violation, is_plain};
 use crate::values::json_lexer::{JsonLexer, Token, begins_like_value};
-use crate::values::output::{Output, is_bracketed};
+use crate::values::output::Output;
+use crate::values::shapes::{
+    continues_object, is_array, is_form, is_graphql, is_json_collection, is_sql, may_begin_sql,
+};
+use crate::values::statements::{Language, SqlContext};
 use crate::{Recipient, RenderFault};
 
 /// How many levels of JSON inside strings are protected.
 const EMBEDDED_DEPTH_MAX: u32 = 4;
-/// The charge to the budget for an insertion or a name, besides that for its bytes.
-const PART_STEPS: usize = 150;
 /// The memory that is needed for an insertion or a name, besides that for its bytes.
 const PART_BYTES: usize = 128;
 /// The charge for reading a byte of the template's own text.
 const OWN_BYTE_STEPS: usize = 8;
-/// The charge for each byte of a text whose apostrophes are repaired.
-const REPAIRED_BYTE_STEPS: usize = 12;
-
-/// Why a text could not be protected.
-#[derive(Debug)]
-pub(crate) struct Violation {
-    /// The reference that has printed the insertion, if it is known.
-    pub at: Option<Position>,
-    pub why: RenderFault,
-}
+/// The charge for each byte of an insertion that is outside the strings of a statement.
+const OPERAND_BYTE_STEPS: usize = 30;
 
 /// A text that is split at its insertions.
 struct SplitText<'a> {
@@ -61,15 +57,8 @@ struct SplitText<'a> {
     depth: u32,
 }
 
-struct Inserted<'a> {
-    /// Owned if it has been changed.
-    text: Cow<'a, str>,
-    at: Option<Position>,
-    escapings: Escapings,
-}
-
 /// A place in the own text of a [`SplitText`].
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Place {
     /// The index into `own`, which is also that of the next insertion.
     index: usize,
@@ -90,13 +79,14 @@ type NameSyntax = fn(&str) -> (&str, Encoding);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Dialect {
     Json,
-    /// The text has brackets and strings, but may be JavaScript, GraphQL or prose. So an insertion
+    /// The text has brackets and strings, but may be JavaScript or prose. So an insertion
     /// outside its strings may also consist of words.
     Similar,
+    GraphQl,
 }
 
 impl Heap {
-    /// Applies this module's rules, if the own text of `output` is JSON or a form.
+    /// Applies this module's rules, if they cover the own text of `output`.
     pub fn protect(&mut self, output: Output, recipient: Recipient) -> Result<Output, Violation> {
         if output.insertions.is_empty() {
             return Ok(output);
@@ -167,7 +157,23 @@ impl<'a> SplitText<'a> {
         }
 
         budget.pay(own_bytes * OWN_BYTE_STEPS)?;
-        for collection in self.find_collections(budget)? {
+        if is_sql(outline) {
+            budget.pay(2 * own_bytes * OWN_BYTE_STEPS)?;
+            return self.protect_sql(budget);
+        }
+        if is_graphql(outline) {
+            return self.protect_json(Place::default()..self.end(), Dialect::GraphQl, budget);
+        }
+        self.protect_collections(Place::default()..self.end(), budget)
+    }
+
+    /// Protects the JSON that is inside another text.
+    fn protect_collections(
+        &mut self,
+        place: Range<Place>,
+        budget: &mut Budget,
+    ) -> Result<(), Violation> {
+        for collection in self.find_collections(place, budget)? {
             budget.pay(PART_STEPS)?;
             self.protect_json(collection, Dialect::Similar, budget)?;
         }
@@ -194,16 +200,21 @@ impl<'a> SplitText<'a> {
     }
 
     /// Finds the outermost brackets in the own text that have a string as a name or a value.
-    fn find_collections(&self, budget: &mut Budget) -> Result<Vec<Range<Place>>, OverBudget> {
+    fn find_collections(
+        &self,
+        place: Range<Place>,
+        budget: &mut Budget,
+    ) -> Result<Vec<Range<Place>>, OverBudget> {
         let mut collections = Vec::new();
         let mut lexer = JsonLexer::default();
         let mut start = Place::default();
         let mut open_count = 0;
         let mut has_string = false;
 
-        for (index, own) in self.own.iter().enumerate() {
-            for (offset, byte) in own.bytes().enumerate() {
+        for index in place.start.index..=place.end.index {
+            for offset in self.own_offsets(&place, index) {
                 let here = Place { index, offset };
+                let byte = self.own[index].as_bytes()[offset];
                 if open_count == 0 {
                     if !matches!(byte, b'{' | b'[') {
                         continue;
@@ -226,7 +237,7 @@ impl<'a> SplitText<'a> {
         }
         // The last bracket was never closed.
         if has_string {
-            budget.push(&mut collections, start..self.end())?;
+            budget.push(&mut collections, start..place.end)?;
         }
         Ok(collections)
     }
@@ -288,7 +299,18 @@ impl<'a> SplitText<'a> {
 
             let inserted = &mut self.inserted[index];
             match lexer.string {
+                None if dialect == Dialect::GraphQl => {
+                    self.check_operand(index, Language::GraphQl, budget)?;
+                }
                 None => self.check_json_value(index, dialect, budget)?,
+                // In a block string, `\"""` is an escape, even after another backslash.
+                Some(_)
+                    if dialect == Dialect::GraphQl
+                        && self.own[index + 1].starts_with(r#"""""#)
+                        && inserted.text.ends_with(['"', '\\']) =>
+                {
+                    return Err(inserted.violation(RenderFault::ChangesStatement));
+                }
                 Some(encoding) if is_plain(&inserted.text, encoding, budget)? => {}
                 Some(Encoding::SingleQuoted)
                     if inserted.has_only_doubled_apostrophes(budget)? => {}
@@ -338,6 +360,70 @@ impl<'a> SplitText<'a> {
         Err(inserted.violation(RenderFault::NotJsonValue))
     }
 
+    fn protect_sql(&mut self, budget: &mut Budget) -> Result<(), Violation> {
+        let mut context = SqlContext::Code;
+        // The content of each string or quoted name, and its quote.
+        let mut strings: Vec<(Range<Place>, u8)> = Vec::new();
+        let end = self.end();
+
+        for index in 0..self.own.len() {
+            let mut previous = 0;
+            for (offset, byte) in self.own[index].bytes().enumerate() {
+                let here = Place { index, offset };
+                let next = context.after(previous, byte);
+                match (context, next, strings.last_mut()) {
+                    (SqlContext::Quoted(_), SqlContext::Code, Some((last, _))) => last.end = here,
+                    // After `''`, the string goes on.
+                    (SqlContext::Code, SqlContext::Quoted(_), Some((last, quote)))
+                        if last.end.next() == here && *quote == byte =>
+                    {
+                        last.end = end;
+                    }
+                    (SqlContext::Code, SqlContext::Quoted(_), _) => {
+                        budget.push(&mut strings, (here.next()..end, byte))?;
+                    }
+                    _ => {}
+                }
+                (context, previous) = (next, byte);
+            }
+            let Some(inserted) = self.inserted.get(index) else { break };
+            match context {
+                SqlContext::Code => self.check_operand(index, Language::Sql, budget)?,
+                SqlContext::Quoted(_) => {}
+                SqlContext::LineComment | SqlContext::BlockComment => {
+                    budget.pay(inserted.text.len())?;
+                    if inserted.text.contains(['\n', '\r', '*', '/']) {
+                        return Err(inserted.violation(RenderFault::ChangesStatement));
+                    }
+                }
+            }
+        }
+
+        for (place, quote) in strings {
+            let indexes = place.start.index..place.end.index;
+            self.protect_collections(place, budget)?;
+            for inserted in &mut self.inserted[indexes] {
+                inserted.make_sql_string_part(quote, budget)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks an insertion that is outside the strings of a statement.
+    fn check_operand(
+        &self,
+        index: usize,
+        language: Language,
+        budget: &mut Budget,
+    ) -> Result<(), Violation> {
+        let inserted = &self.inserted[index];
+        budget.pay(inserted.text.len() * OPERAND_BYTE_STEPS)?;
+        if language.is_operand(self.own[index], &inserted.text, self.own[index + 1]) {
+            return Ok(());
+        }
+        Err(inserted.violation(RenderFault::ChangesStatement))
+    }
+
     fn protect_form(&mut self, budget: &mut Budget) -> Result<(), Violation> {
         let mut parameter_start = Place::default();
         let mut equals_sign = None;
@@ -381,7 +467,7 @@ impl<'a> SplitText<'a> {
         self.check_names(&names, form_name, has_lists, budget)
     }
 
-    /// Protects the content of a string or of a form's value, if that has JSON itself.
+    /// Protects the content of a string or of a form's value, if that has JSON or a statement.
     fn protect_embedded(
         &mut self,
         place: Range<Place>,
@@ -394,7 +480,8 @@ impl<'a> SplitText<'a> {
         }
         // A form may have encoded the bracket.
         let may_have_bracket = |own: &str| own.bytes().any(|byte| b"{[%".contains(&byte));
-        if !self.own_parts(&place).any(may_have_bracket) {
+        let may_be_sql = self.own_parts(&place).next().is_some_and(may_begin_sql);
+        if !may_be_sql && !self.own_parts(&place).any(may_have_bracket) {
             return Ok(());
         }
 
@@ -511,143 +598,10 @@ impl<'a> SplitText<'a> {
     }
 }
 
-impl Inserted<'_> {
-    /// Whether the template has escaped the text for a language in which `\` is no escape.
-    fn has_only_doubled_apostrophes(&self, budget: &mut Budget) -> Result<bool, OverBudget> {
-        if !self.escapings.has_doubled_apostrophes {
-            return Ok(false);
-        }
-        budget.pay(self.text.len() * REPAIRED_BYTE_STEPS)?;
-        Ok(self.text.split("''").all(|part| !part.contains('\'')))
-    }
-
-    /// Makes the text a valid part of a string.
-    fn make_string_part(
-        &mut self,
-        encoding: Encoding,
-        budget: &mut Budget,
-    ) -> Result<(), Violation> {
-        if !self.escapings.includes(encoding) {
-            return Ok(self.encode(encoding, budget)?);
-        }
-        if is_string_part(&self.text, encoding, budget)? {
-            return Ok(());
-        }
-        if encoding == Encoding::DoubleQuoted {
-            budget.pay(self.text.len() * REPAIRED_BYTE_STEPS)?;
-            let repaired = repair_escapes(&self.text);
-            budget.hold(repaired.capacity())?;
-            if is_string_part(&repaired, encoding, budget)? {
-                self.text = repaired.into();
-                return Ok(());
-            }
-        }
-        // Escaping it again would show its escapes to the recipient, which suits only JSON.
-        budget.pay(self.text.len() * SCAN_STEPS)?;
-        if self.text.contains('\\') && json::parse(&self.text).is_err() {
-            return Err(self.violation(RenderFault::PartlyEscaped));
-        }
-        Ok(self.encode(encoding, budget)?)
-    }
-
-    /// Escapes an object or an array of which the template has escaped only the quotes. Fails for
-    /// any other text, because its own backslashes cannot be told from the template's.
-    fn finish_escaping_json(
-        &mut self,
-        encoding: Encoding,
-        budget: &mut Budget,
-    ) -> Result<(), Violation> {
-        budget.pay(self.text.len() * (REPAIRED_BYTE_STEPS + SCAN_STEPS))?;
-        budget.hold(self.text.len())?;
-        let original = self.text.replace("\\\"", "\"");
-        let has_only_escaped_quotes =
-            self.text.len() - original.len() == original.matches('"').count();
-        if !(has_only_escaped_quotes && is_bracketed(&original) && json::parse(&original).is_ok()) {
-            return Err(self.violation(RenderFault::PartlyEscaped));
-        }
-        self.text = original.into();
-        Ok(self.encode(encoding, budget)?)
-    }
-
-    fn encode(&mut self, encoding: Encoding, budget: &mut Budget) -> Result<(), OverBudget> {
-        self.text = encoding.encode(&self.text, budget)?.into();
-        self.escapings = self.escapings.after_encoding(encoding);
-        Ok(())
-    }
-
-    fn violation(&self, why: RenderFault) -> Violation {
-        Violation { at: self.at, why }
-    }
-}
-
 impl Place {
     fn next(self) -> Place {
         Place { offset: self.offset + 1, ..self }
     }
-}
-
-impl From<RenderFault> for Violation {
-    fn from(why: RenderFault) -> Violation {
-        Violation { at: None, why }
-    }
-}
-
-impl From<OverBudget> for Violation {
-    fn from(OverBudget: OverBudget) -> Violation {
-        RenderFault::TooMuchWork.into()
-    }
-}
-
-/// Whether an outline is an object with members, or an array with strings. A value may be missing.
-/// An object need not be valid, because its recipient may accept a trailing comma.
-fn is_json_collection(outline: &str) -> bool {
-    let is_object = outline.trim_start_matches(['[', ' ', '\t', '\r', '\n']).starts_with('{');
-    let mut before_colons = outline.rsplit(':').skip(1);
-    let has_name = before_colons.any(|before| before.trim_ascii_end().ends_with(['"', '0']));
-    outline.contains('"') && ((is_object && has_name) || is_array(outline))
-}
-
-/// Whether an outline adds members to an object that an insertion has opened, as in `0, "a": 1}`.
-fn continues_object(outline: &str) -> bool {
-    let Some(rest) = outline.strip_prefix('0') else { return false };
-    let members = rest.trim_start_matches([',', ' ', '\t', '\r', '\n']);
-    members.starts_with('"')
-        && members.ends_with('}')
-        && is_json_collection(&format!("{{{members}"))
-}
-
-fn is_array(outline: &str) -> bool {
-    outline.starts_with('[') && json::parse(&fill_gaps(outline)).is_ok()
-}
-
-/// Puts `0` in the place of each missing value of an outline.
-fn fill_gaps(outline: &str) -> String {
-    let mut filled = String::with_capacity(outline.len());
-    let mut expects_value = false;
-    for character in outline.chars() {
-        if expects_value && matches!(character, ',' | ']' | '}') {
-            filled.push('0');
-        }
-        if !character.is_ascii_whitespace() {
-            expects_value = matches!(character, '[' | ',' | ':');
-        }
-        filled.push(character);
-    }
-    filled
-}
-
-/// Whether an outline begins with a parameter's name and `=`. A client may leave that name empty.
-/// In a line like `level=info msg=0`, spaces separate the names, so it is no form.
-fn is_form(outline: &str) -> bool {
-    let is_in_name = |byte: u8| byte.is_ascii_alphanumeric() || b"&%._-[]".contains(&byte);
-    let Some((name, rest)) = outline.split_once('=') else { return false };
-    let begins_with_name = |word: &str| {
-        word.starts_with(|first: char| first.is_ascii_alphabetic())
-            && word.split_once('=').is_some_and(|(name, _)| name.bytes().all(is_in_name))
-    };
-    let has_spaced_names =
-        !is_bracketed(rest) && rest.split([' ', '\t', '\n']).skip(1).any(begins_with_name);
-    name.bytes().all(is_in_name) && (rest.contains('&') || !(name.is_empty() || has_spaced_names))
 }
 
 /// The [`NameSyntax`] of JSON. A name may have either kind of quotes, or none.
@@ -662,42 +616,4 @@ fn json_name(written: &str) -> (&str, Encoding) {
 /// The [`NameSyntax`] of forms. An insertion may have brought its own `=`.
 fn form_name(written: &str) -> (&str, Encoding) {
     (written.split_once('=').map_or(written, |(name, _)| name), Encoding::Form)
-}
-
-/// Whether a text means the same in a string of this kind, whether or not it has been escaped.
-fn is_plain(text: &str, encoding: Encoding, budget: &mut Budget) -> Result<bool, OverBudget> {
-    budget.pay(text.len() / 2)?;
-    if encoding == Encoding::SingleQuoted {
-        return Ok(!text.contains('\'') && !text.contains('\\'));
-    }
-    Ok(plain_end(text.as_bytes(), 0) == text.len())
-}
-
-/// Whether a text is valid between the quotes of a string of this kind.
-fn is_string_part(text: &str, encoding: Encoding, budget: &mut Budget) -> Result<bool, OverBudget> {
-    if encoding == Encoding::SingleQuoted {
-        return Ok(encoding.decode(text, budget)?.is_some());
-    }
-    budget.pay(PART_STEPS + text.len() * (SCAN_STEPS + 1))?;
-    Ok(json::parse(&format!("\"{text}\"")).is_ok())
-}
-
-/// Replaces each escape `\'` with `'`, and escapes the control characters that a template has left.
-fn repair_escapes(text: &str) -> String {
-    let mut repaired = String::with_capacity(text.len());
-    let mut follows_backslash = false;
-    for character in text.chars() {
-        if follows_backslash && character == '\'' {
-            repaired.pop();
-        }
-        if character < ' ' && !follows_backslash {
-            let digits = [u32::from(character) / 16, u32::from(character) % 16];
-            repaired.push_str("\\u00");
-            repaired.extend(digits.into_iter().filter_map(|digit| char::from_digit(digit, 16)));
-        } else {
-            repaired.push(character);
-        }
-        follows_backslash = !follows_backslash && character == '\\';
-    }
-    repaired
 }
