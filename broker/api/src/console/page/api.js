@@ -1,6 +1,6 @@
 // Runs the tasks that call the API, and shows their errors.
 
-import { leaveView, shown } from './calls.js';
+import { LateError, leaveView, shown } from './calls.js';
 import { clearProblem, showProblem } from './problems.js';
 
 const REFRESH_MS = 2000;
@@ -12,14 +12,14 @@ export function begin() {
   clearProblem();
 }
 
-/** Does what the user asked for, and shows its error unless the view has changed meanwhile. */
+/** Does what the user asked for, and shows its error. After the view has changed, only a failed change is shown. */
 export async function act(task) {
   const { signal } = shown;
   clearProblem(USER);
   try {
     await task();
   } catch (error) {
-    if (!signal.aborted) showProblem(USER, error);
+    if (!signal.aborted || error instanceof LateError) showProblem(USER, error);
   }
 }
 

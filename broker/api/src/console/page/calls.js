@@ -15,6 +15,8 @@ const READ_TIMEOUT_S = 6;
 const READ_DEADLINE_MS = 8000;
 /** A node spends at most 60 seconds on a call. */
 const CHANGE_DEADLINE_MS = 65_000;
+/** A read that takes longer than this counts as slow. */
+const SLOW_READ_MS = 700;
 /** After these errors, a change may or may not have happened. */
 const UNCERTAIN_CODES = ['NoResponse', 'DeadlineExceeded', 'Unavailable', 'Internal', 'Unknown'];
 
@@ -32,12 +34,24 @@ export class CallError extends Error {
   }
 }
 
-/** Aborted when another view is shown. That also ends the calls of the old view. */
+/** A change has failed after the user has left its view. `cause` is the error of its call. */
+export class LateError extends Error {}
+
+/** Aborted when another view is shown. That also ends the reads of the old view. */
 export let shown = new AbortController();
 
 export function leaveView() {
   shown.abort();
   shown = new AbortController();
+}
+
+let slowReads = 0;
+/** @type {(isWaiting: boolean) => void} */
+let reportSlowReads = () => {};
+
+/** @param {typeof reportSlowReads} listener Learns whether the page waits for a slow read. */
+export function onSlowReads(listener) {
+  reportSlowReads = listener;
 }
 
 /** The operator's token. It stays in this tab. */
@@ -59,13 +73,17 @@ export async function call(method, request) {
   const path = `call/posthorn.v1.${method}`;
   const body = JSON.stringify(request ?? {});
   if (/\/(Get|List|Read|Count)/.test(method)) return read(path, body);
-  try {
-    return await send(path, { body, deadlineMs: CHANGE_DEADLINE_MS, signal: shown.signal }, parseBody);
-  } catch (error) {
-    const isDryRun = request && 'dryRun' in request && request.dryRun;
-    if (error instanceof CallError && !isDryRun) error.mayHaveEffect = UNCERTAIN_CODES.includes(error.code);
-    throw error;
-  }
+  const { signal } = shown;
+  const options = { body, deadlineMs: CHANGE_DEADLINE_MS };
+  if (request && 'dryRun' in request && request.dryRun) return send(path, { ...options, signal }, parseBody);
+
+  // A change outlasts its view, because an aborted one could stop halfway without any message.
+  const response = await send(path, { ...options, signal: new AbortController().signal }, parseBody).catch((error) => {
+    error.mayHaveEffect = UNCERTAIN_CODES.includes(error.code);
+    throw signal.aborted ? new LateError('your change on an earlier page was not confirmed', { cause: error }) : error;
+  });
+  signal.throwIfAborted();
+  return response;
 }
 
 /**
@@ -73,9 +91,20 @@ export async function call(method, request) {
  * @param {string} path
  * @param {string} [body]
  */
-export function read(path, body) {
+export async function read(path, body) {
   const headers = { 'grpc-timeout': `${READ_TIMEOUT_S}S` };
-  return send(path, { body, headers, deadlineMs: READ_DEADLINE_MS, signal: shown.signal }, parseBody);
+  let isSlow = false;
+  const timer = setTimeout(() => {
+    isSlow = true;
+    slowReads++;
+    reportSlowReads(true);
+  }, SLOW_READ_MS);
+  try {
+    return await send(path, { body, headers, deadlineMs: READ_DEADLINE_MS, signal: shown.signal }, parseBody);
+  } finally {
+    clearTimeout(timer);
+    if (isSlow) reportSlowReads(--slowReads > 0);
+  }
 }
 
 /**

@@ -3,7 +3,7 @@
 import { begin, repeat } from './api.js';
 import { showApis } from './apis.js';
 import { showBans } from './bans.js';
-import { shown } from './calls.js';
+import { onSlowReads, shown } from './calls.js';
 import { showClient } from './client.js';
 import { loadCluster, showCluster } from './cluster.js';
 import { showConnections } from './connections.js';
@@ -51,6 +51,9 @@ function route() {
   repeat(refresh, shown, ENDPOINTS_REFRESH_MS);
 }
 
+onSlowReads((isWaiting) => {
+  document.getElementById('loading').hidden = !isWaiting;
+});
 addEventListener('hashchange', route);
 addEventListener('signedin', () => {
   clusterName.textContent = '';

@@ -1,7 +1,7 @@
 // @ts-check
 // Shows errors in the bar at the top of the page, and marks a view whose data is no longer current.
 
-import { CallError, codeOf } from './calls.js';
+import { CallError, LateError, codeOf } from './calls.js';
 import { clock, h, sentence, withCode } from './dom.js';
 
 /** @type {Record<string, string>} The labels of the forms, by the API's name for the field. */
@@ -22,8 +22,10 @@ const problems = new Map();
 /**
  * Returns an error as sentences for the user. They have code in backticks.
  * @param {unknown} error
+ * @returns {string}
  */
 export function describeError(error) {
+  if (error instanceof LateError) return `${sentence(error.message)} ${describeError(error.cause)}`;
   const message = error instanceof Error ? error.message : String(error);
   const text = sentence(
     message.replace(/^(?:audience\.)?(\w+)(?=: )/, (_, name) => LABELS[name] ?? name.replaceAll('_', ' ')),

@@ -1,6 +1,6 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { call, ifDenied, stream } from '../page/calls.js';
+import { call, ifDenied, leaveView, onSlowReads, stream } from '../page/calls.js';
 import { describeError } from '../page/problems.js';
 
 /** Like `fetch` at a node that hangs. */
@@ -25,6 +25,35 @@ test('a change outlasts the longest call of a node, and may then have had its ef
   assert(!mock.calls[0].arguments[1].signal.aborted);
   t.mock.timers.tick(10_000);
   assert.equal(await changing.catch(describeError), 'This node does not respond. Your request may have taken effect.');
+});
+
+test('slow reads are reported until the last has ended', async (t) => {
+  t.mock.timers.enable({ apis: ['setTimeout'] });
+  const responses = [Promise.withResolvers(), Promise.withResolvers()];
+  const waiting = [...responses];
+  t.mock.method(globalThis, 'fetch', () => waiting.shift().promise);
+  const reports = [];
+  onSlowReads((isWaiting) => reports.push(isWaiting));
+  const reads = responses.map(() => call('AdminService/GetCluster'));
+  assert.deepEqual(reports, []);
+  t.mock.timers.tick(1000);
+  for (const [place, { resolve }] of responses.entries()) {
+    assert.equal(reports.at(-1), true);
+    resolve(Response.json({}));
+    await reads[place];
+  }
+  assert.equal(reports.at(-1), false);
+});
+
+test('a change outlasts its view, and only its failure is still reported', async (t) => {
+  const { mock } = t.mock.method(globalThis, 'fetch', async () => Response.json({}));
+  const succeeding = call('DeploymentService/RemoveStage');
+  mock.mockImplementation(failWith('Unavailable', 'no leader'));
+  const failing = call('DeploymentService/RemoveStage').catch(describeError);
+  leaveView();
+  await assert.rejects(succeeding, { name: 'AbortError' });
+  assert(mock.calls.every((own) => !own.arguments[1].signal.aborted));
+  assert.match(await failing, /earlier page was not confirmed\. No leader\. Your request may have taken effect\.$/);
 });
 
 test('a rejected change and a dry run have had no effect', async (t) => {
