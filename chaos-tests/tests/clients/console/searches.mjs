@@ -68,6 +68,43 @@ await check("Busiest counts active connections, and a block counts all", async (
   await dialog.getByText("This closes 2 of 2 connections").waitFor();
 });
 
+await check("a refresh neither takes the focus from a link nor scrolls back to it", async (page) => {
+  const { id } = await connect("ann", { groups: "hall" });
+  await page.setViewportSize({ width: 1280, height: 150 });
+  for (const [address, name] of [[`#connections?id=${id}`, "hall"], ["#cluster", "Show connections"]]) {
+    await visit(address);
+    const link = page.getByRole("link", { name }).first();
+    await link.waitFor();
+    const focused = await link.evaluateHandle((own) => {
+      own.focus();
+      scrollTo(0, 0);
+      return own;
+    });
+    await page.waitForFunction((own) => !own.isConnected, focused);
+    assert.deepEqual(await page.evaluate(() => [document.activeElement.text, scrollY]), [name, 0]);
+  }
+  await page.setViewportSize({ width: 1280, height: 760 });
+});
+
+await check("a node that does not respond gets one call, and hides no connection", async (page) => {
+  const silent = await Promise.all(["a", "b", "c"].map((user) => connect(user, { node: 1 })));
+  const other = await connect("served", { node: 2 });
+  const timeout = Promise.withResolvers();
+  let calls = 0;
+  await page.route("**/GetConnection", (route) => {
+    if (route.request().postDataJSON().connectionId === other.id) return route.continue();
+    if (silent.some(({ id }) => route.request().postData().includes(id))) calls++;
+    return timeout.promise.then(() => route.abort());
+  });
+  await visit("#connections");
+  const unknown = () => Promise.all(silent.map(({ id }) => page.getByRole("row", { name: `${id} unknown` }).waitFor()));
+  await unknown();
+  timeout.resolve();
+  await page.getByRole("row", { name: `${other.id} served` }).waitFor();
+  await unknown();
+  assert.equal(calls, 1);
+});
+
 await check("errors and causes have the words of the page", async (page) => {
   await visit("#connections?id=short&ip=nowhere");
   await page.getByText("This is not a connection ID.").waitFor();

@@ -16,7 +16,7 @@ await page.getByLabel("Queue ARN or URL").fill(`arn:aws:sqs:${region}:1234567890
 // The settings of a new API's stage follow its name.
 await page.getByLabel("Stage name").fill("prod");
 await write(page, "Stage variable", "colour");
-await page.getByRole("group", { name: "Variable colour" }).getByLabel("Value").fill("green");
+await page.getByRole("group", { name: "Variable colour" }).getByLabel("Value").and(page.locator(":focus")).fill("green");
 await page.getByLabel("Throttling rate").fill("2.5");
 await page.getByLabel("Throttling burst").fill("10");
 await page.getByLabel("Stage name").fill("dev");

@@ -5,7 +5,7 @@
 import { actionForm, oneAtATime } from './actions.js';
 import { act, onSubmit, repeat } from './api.js';
 import { call, codeOf } from './calls.js';
-import { addressOf, button, cells, count, field, h, partsOf, plural, redraw, table } from './dom.js';
+import { addressOf, button, cells, clock, count, field, h, partsOf, plural, redraw, table } from './dom.js';
 import { lacking, may, stageName } from './endpoints.js';
 import { indented } from './messages.js';
 
@@ -100,6 +100,7 @@ function memberList(audience) {
       page.unknownNodes > 0 &&
         h('p', { class: 'bad' }, `The members at ${plural(page.unknownNodes, 'node')} are missing: no response.`),
       table(['User', 'Connection'], rows, filter ? 'No member matches.' : 'There are no connections.'),
+      h('p', { class: 'hint' }, 'Listed at ', clock(Date.now()), '.'),
       !!page.nextPageToken && h('p', {}, button('Show more', oneAtATime(load), { id: 'more-members' })),
     );
   };

@@ -4,22 +4,37 @@ import { oneAtATime } from './actions.js';
 import { onSubmit } from './api.js';
 import { call, shown } from './calls.js';
 import { clientOf, connectionPanel } from './connection.js';
-import { addressOf, button, cells, clock, duration, field, h, select, table, withCode } from './dom.js';
+import { addressOf, button, cells, clock, duration, field, h, replaceKeepingFocus, select, table, withCode } from './dom.js';
 import { lacking, leftOut, may, stagesWith } from './endpoints.js';
 
 /** Nodes list connections in no useful order, so the page sorts this many at a time. */
 const PAGE_SIZE = 250;
 /** Each row costs a call, because only its owner knows the user of a connection. */
 const ROWS_ADDED = 50;
+const DETAILS_WAIT_MS = 1000;
 const COLUMNS = ['Connection', 'User', 'API / stage', 'Address', 'Client', 'Node', 'Open for'];
 const AGES_S = [['', 'at any time'], ['60', 'in the last minute'], ['600', 'in the last 10 min'], ['3600', 'in the last hour']];
 
 const getConnection = async ({ connectionId }) => (await call('ConnectionService/GetConnection', { connectionId })).connection;
 
+const canGetDetails = (listed) => !listed.hasEnded && !listed.lastActiveAtMs && may(['get'], listed);
+
 /** Adds the details to a listed connection, if it can get them. The connection may have ended since it was listed. */
 async function withDetails(listed) {
-  if (listed.hasEnded || listed.lastActiveAtMs || !may(['get'], listed)) return listed;
-  return getConnection(listed).catch(({ code }) => ({ hasEnded: code === 'NotFound', ...listed }));
+  if (!canGetDetails(listed)) return listed;
+  return getConnection(listed).catch(({ code }) => ({ hasEnded: code === 'NotFound', isUnanswered: code !== 'NotFound', ...listed }));
+}
+
+/** A node gets further calls only once it has answered the first. A browser has only six sockets for the console, and a node that hangs would block all. */
+function allWithDetails(connections) {
+  const firstOfNode = new Map();
+  return Promise.all(connections.map(async (own) => {
+    if (!canGetDetails(own)) return own;
+    const first = firstOfNode.get(own.nodeId);
+    if (first) return (await first).isUnanswered ? { ...own, isUnanswered: true } : withDetails(own);
+    firstOfNode.set(own.nodeId, withDetails(own));
+    return firstOfNode.get(own.nodeId);
+  }));
 }
 
 const openAndNewestFirst = (one, other) => Number(!!one.hasEnded) - Number(!!other.hasEnded) || (other.connectedAtMs ?? 0) - (one.connectedAtMs ?? 0);
@@ -67,7 +82,7 @@ export function showConnections(view, parameters) {
     connection.hasEnded = true;
     draw(listing);
   };
-  const row = ({ connectionId, userId, apiId, stage, sourceIp, userAgent, nodeId, connectedAtMs, behindMs, hasEnded }) => {
+  const row = ({ connectionId, userId, apiId, stage, sourceIp, userAgent, nodeId, connectedAtMs, behindMs, hasEnded, isUnanswered }) => {
     const show = (event) => {
       event.preventDefault();
       open(connectionId);
@@ -75,7 +90,7 @@ export function showConnections(view, parameters) {
     };
     const ended = h('span', { class: 'badge ended', title: 'It is listed until the backend has handled its $disconnect' }, 'ended');
     return cells(h('a', { href: addressOf('connections', { id: connectionId }), class: 'code', onclick: show }, connectionId),
-      [userId ?? '–', hasEnded === true && [' ', ended], behindMs > 0 && [' ', h('b', { class: 'bad' }, `behind for ${duration(behindMs)}`)]],
+      [userId ?? (isUnanswered ? 'unknown' : '–'), hasEnded === true && [' ', ended], behindMs > 0 && [' ', h('b', { class: 'bad' }, `behind for ${duration(behindMs)}`)]],
       `${apiId} / ${stage}`, sourceIp ?? '–', h('span', { title: userAgent }, clientOf(userAgent ?? '')), nodeId ?? '–',
       connectedAtMs && !hasEnded ? duration(Date.now() - connectedAtMs) : '–');
   };
@@ -83,12 +98,13 @@ export function showConnections(view, parameters) {
     const notes = [
       connections.some(({ hasEnded }) => hasEnded) && 'A connection that has ended is listed until your backend has handled its $disconnect.',
       pageToken && 'There are more connections, and some may be newer. To find the newest, choose a time under Connected.',
+      connections.some(({ isUnanswered }) => isUnanswered) && 'A user is unknown if the node of its connection has not responded.',
       isCut && 'This user has more connections.',
       connections.some((own) => !may(['get'], own)) && 'Some details are missing, and no search applies to them. They need the permission `get`.',
     ];
-    list.replaceChildren(h('div', {}, isPartial && h('p', { class: 'bad' }, 'A node does not respond. Its connections are missing.'),
+    replaceKeepingFocus(list, [h('div', {}, isPartial && h('p', { class: 'bad' }, 'A node does not respond. Its connections are missing.'),
       table(COLUMNS, connections.map(row), 'No connection matches.'), leftOut(['list']),
-      h('p', { class: 'hint' }, 'Listed at ', clock(atMs), '. ', withCode(notes.filter(Boolean).join(' ')))));
+      h('p', { class: 'hint' }, 'Listed at ', clock(atMs), '. ', withCode(notes.filter(Boolean).join(' '))))]);
     more.hidden = !pageToken && !waiting.length;
     mark();
   };
@@ -100,7 +116,11 @@ export function showConnections(view, parameters) {
       const { connections, nextPageToken, isCut, isPartial } = await (request.user ? pageOfUser(request) : pageOf(request, current.pageToken));
       Object.assign(current, { waiting: connections.sort(openAndNewestFirst), pageToken: nextPageToken, isCut, isPartial });
     }
-    const added = await Promise.all(current.waiting.splice(0, ROWS_ADDED).map(withDetails));
+    const listed = current.waiting.splice(0, ROWS_ADDED);
+    const unanswered = listed.map((own) => ({ ...own, isUnanswered: canGetDetails(own) }));
+    const timer = setTimeout(() => current === listing && draw({ ...current, shown: [...current.shown, ...unanswered] }), DETAILS_WAIT_MS);
+    const added = await allWithDetails(listed);
+    clearTimeout(timer);
     current.shown.push(...added.sort(openAndNewestFirst));
     // An answer for a previous search may arrive late.
     if (current === listing) draw(current);

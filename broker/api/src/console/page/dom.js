@@ -20,14 +20,21 @@ export function svg(tag, properties, ...children) {
   return element;
 }
 
-/** Replaces what is shown, unless the user selects text in it, and returns whether it did. Elements with the same ID keep the focus. */
+/** Replaces what is shown, unless the user selects text in it, and returns whether it did. Elements with the same ID or link keep the focus. */
 export function redraw(parent, ...children) {
   const selection = getSelection();
   if (!selection.isCollapsed && parent.contains(selection.anchorNode)) return false;
-  const focused = parent.contains(document.activeElement) && document.activeElement.id;
-  parent.replaceChildren(...children.flat(Infinity).filter(Boolean));
-  if (focused) document.getElementById(focused)?.focus();
+  replaceKeepingFocus(parent, children.flat(Infinity).filter(Boolean));
   return true;
+}
+
+export function replaceKeepingFocus(parent, children) {
+  const focused = document.activeElement;
+  const key = parent.contains(focused) && (focused.id || focused.href);
+  const alike = () => [...parent.querySelectorAll('[id], [href]')].filter(({ id, href }) => (id || href) === key);
+  const place = key ? alike().indexOf(focused) : -1;
+  parent.replaceChildren(...children);
+  if (place >= 0) (alike()[place] ?? alike()[0])?.focus({ preventScroll: true });
 }
 
 /**

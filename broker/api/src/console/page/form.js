@@ -11,7 +11,7 @@ import { OPTIONAL_MAPS, get, keysOf, set } from './settings.js';
 const EAGER_OPTIONS_MAX = 20;
 
 /** @param {string[]} path */
-const idOf = (path) => `field/${path.map(encodeURIComponent).join('/')}`;
+export const idOf = (path) => `field/${path.map(encodeURIComponent).join('/')}`;
 
 /** @type {(label: string, path: string[], control: HTMLElement, hint?: string) => HTMLElement} */
 export const labelled = (label, path, control, hint) => {

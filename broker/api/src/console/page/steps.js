@@ -3,7 +3,7 @@
 
 import { button, h, withCode } from './dom.js';
 import { changeStage } from './draft.js';
-import { asList, asNumber, checkbox, input, labelled, step } from './form.js';
+import { asList, asNumber, checkbox, idOf, input, labelled, step } from './form.js';
 import { allowed } from './grants.js';
 import { ensureResponse, integrations } from './integrations.js';
 import { keysOf } from './settings.js';
@@ -206,6 +206,7 @@ function stageSettings(form) {
   const add = (/** @type {string} */ name) => {
     form.set([...variables, name], '');
     form.redraw();
+    document.getElementById(idOf([...variables, name]))?.focus();
   };
   /** @type {(label: string, key: string, hint: string) => HTMLElement} */
   const limit = (label, key, hint) =>
