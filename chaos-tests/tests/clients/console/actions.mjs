@@ -1,7 +1,7 @@
 // Publishes, posts, disconnects and blocks: with double clicks, lost responses and a change of mind.
 import assert from "node:assert/strict";
 
-import { write } from "../browser.mjs";
+import { follow, write } from "../browser.mjs";
 import { button, call, check, connect, dialog, finish, visit } from "./chat.mjs";
 
 const ROOM = "#groups?api=chat&stage=prod&group=room-1";
@@ -120,6 +120,30 @@ await check("a second block says that it replaces the first, and does so", async
   await dialog.getByText("This replaces the current block, which lasts until it is lifted.").waitFor();
   await button(dialog, "Block").click();
   await row.locator("[data-name=Ends] time").waitFor();
+});
+
+await check("a change that fails after its user has left the page is reported", async (page) => {
+  const left = Promise.withResolvers();
+  await page.route("**/Publish", (route) => left.promise.then(() => route.abort()));
+  await visit(ROOM);
+  await Promise.all([page.waitForRequest("**/Publish"), write(page, "Message to", "late")]);
+  await follow(page, "Bans");
+  left.resolve();
+  await page.locator("#problem").getByText(/earlier page was not confirmed.* may have taken effect/).waitFor();
+});
+
+await check("an invalid network is rejected before the question", async (page) => {
+  await visit("#bans?api=chat&stage=prod&address=");
+  await write(page, "User, address or network", "10.0.0.0/x");
+  await page.locator("#problem").getByText(/^Address: must be an IP address/).waitFor();
+});
+
+await check("the focus goes to the result when a ban is lifted", async (page) => {
+  await call("BanService/BlockClients", { apiId: "chat", stage: "prod", userId: "mallory" });
+  await visit("#bans");
+  await button(page, "Lift the ban of mallory").press("Enter");
+  await button(dialog, "Lift").press("Enter");
+  await page.locator("p:focus", { hasText: "The ban of mallory in chat / prod is lifted." }).waitFor();
 });
 
 await finish();

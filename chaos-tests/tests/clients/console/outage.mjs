@@ -36,7 +36,7 @@ await fitsOnPhone(page);
 
 await follow(page, "APIs");
 await button(outage, "Roll back to deployment 1").click();
-await page.getByRole("dialog").waitFor();
+await page.getByRole("dialog", { name: "Roll chat / prod back to deployment 1" }).waitFor();
 assert.match((await differences(page)).join(), /routes\.sendmessage/);
 await confirm(page, "Roll back", 1, "prod");
 await page.getByRole("row", { name: /^sendmessage backend/ }).waitFor();
@@ -57,8 +57,12 @@ for (const name of ["WebSocket URL", "AWS SDK endpoint"]) {
 }
 
 await button(await show(page, "dev"), "Remove").click();
+await page.getByText("This closes the 0 connections of the stage").waitFor();
 await write(page, "Type dev to confirm", "prod");
 await page.getByText("Nothing was removed").waitFor();
+await page.route("**/RemoveStage", (route) => route.fetch().then(() => route.abort()), { times: 1 });
+await write(page, "Type dev to confirm", "dev");
+await page.getByText("Your request may have taken effect.").waitFor();
 await write(page, "Type dev to confirm", "dev");
 await page.getByText("The stage dev is removed.").waitFor();
 await stage(page, "prod").waitFor();
@@ -78,4 +82,4 @@ await page.getByRole("row", { name: "dev / dev" }).waitFor();
 assert.equal(await page.getByRole("row", { name: "chat" }).count(), 0);
 
 // The node has no traffic for a stage that it does not serve.
-await end((problem) => /status of 404/.test(problem));
+await end((problem) => /status of 404|ERR_FAILED/.test(problem));

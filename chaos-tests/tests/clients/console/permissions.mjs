@@ -40,6 +40,14 @@ await check("a token that may only read is offered no action", async (page) => {
   }
 });
 
+await check("a missing button is explained by its permission", async (page) => {
+  const { id } = await connect("ann");
+  await visit(`#connections?id=${id}`, "reader");
+  await page.getByText("Closing this connection needs the permission delete for chat / prod.").waitFor();
+  await visit("#cluster", "reader");
+  await page.getByText("Draining a node needs the permission admin.").waitFor();
+});
+
 await check("the operators' pages ask a backend for the permission inspect", async (page) => {
   for (const address of ["#failures", "#groups", "#top", "#cluster"]) {
     await visit(address, "backend");

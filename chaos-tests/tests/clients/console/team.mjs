@@ -160,6 +160,7 @@ await button(page, "Sign out").click();
 assert.equal(await page.evaluate(() => sessionStorage.length), 0);
 await write(page, "Token", "reader");
 await stage(page, "dev").getByText("Definition", { exact: true }).waitFor();
+await page.getByText("Changing this API needs the permission chat/*/deploy.").waitFor();
 // Any reader may choose the period of the charts.
 assert.deepEqual([...new Set(await page.locator("#view button:not(.periods *)").allTextContents())], ["Copy"]);
 assert(!(await page.content()).includes("a-secret"));

@@ -111,6 +111,8 @@ async function effectOf(block) {
  */
 async function questionFor(block) {
   const { apiId, stage, userId, address, durationS } = block;
+  if (address !== undefined && !prefixOf(address))
+    throw new Error('address: must be an IP address, or a network such as 192.0.2.0/24');
   const [effect, listed] = await Promise.all([
     effectOf(block),
     may(MAY_LIST, block) ? call('BanService/ListBans', { apiId, stage }) : undefined,
@@ -207,7 +209,7 @@ const rowOf = (ban, onChanged) => {
 
 /** @type {(view: HTMLElement, parameters: URLSearchParams) => void} */
 export const showBans = (view, parameters) => {
-  const result = h('p', { class: 'notice success', role: 'status' });
+  const result = h('p', { class: 'notice success', role: 'status', tabindex: -1 });
   const list = h('div');
   const drawParts = partsOf(list);
   let pagesShown = 1;
@@ -233,9 +235,11 @@ export const showBans = (view, parameters) => {
     ]);
   };
   /** @type {OnChanged} */
-  const onChanged = (text) => {
+  const onChanged = async (text) => {
     result.textContent = text;
-    return load();
+    await load();
+    // The button of a lifted ban is gone.
+    if (document.activeElement === document.body) result.focus();
   };
   view.replaceChildren(
     h('h1', {}, 'Bans'),

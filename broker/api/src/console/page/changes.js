@@ -3,8 +3,9 @@
 
 import { ask, oneAtATime } from './actions.js';
 import { call, codeOf } from './calls.js';
-import { NAME_RULE, isStageName, settingsOf } from './deployments.js';
-import { addressOf, button, cells, clock, field, h, plural, table } from './dom.js';
+import { NAME_RULE, isStageName, settingsOf, stageOf } from './deployments.js';
+import { addressOf, button, cells, clock, field, h, plural, table, withCode } from './dom.js';
+import { may } from './endpoints.js';
 import { withinApi } from './faults.js';
 import { dryRun, review } from './review.js';
 import { format } from './settings.js';
@@ -97,12 +98,12 @@ export const promote = async (api, { name: from, deployment }) => {
     const request = { ...storedRequest(api, deployment, to), promotedFrom: from };
     return { to, request, preview: await dryRun(request).catch(ifInvalid(request)) };
   };
-  const checked = await ask({ title: `Promote ${from}`, action: 'Review', content, submit }).catch(
+  const checked = await ask({ title: `Promote ${api.apiId} / ${from}`, action: 'Review', content, submit }).catch(
     ifChanged('deployed'),
   );
   if (!checked) return;
   await change(checked.request, checked.preview, {
-    title: `Promote ${from} to ${checked.to}`,
+    title: `Promote ${api.apiId} / ${from} to ${checked.to}`,
     action: 'Promote',
     note: `Promoted from ${from} (deployment ${deployment})`,
   });
@@ -112,19 +113,31 @@ export const promote = async (api, { name: from, deployment }) => {
 export const rollBack = async (api, stage, deployment) => {
   const request = storedRequest(api, deployment, stage.name);
   await change(request, await dryRun(request).catch(ifChanged('deployed')), {
-    title: `Roll ${stage.name} back to deployment ${deployment}`,
+    title: `Roll ${api.apiId} / ${stage.name} back to deployment ${deployment}`,
     action: 'Roll back',
     note: `Rolled back from deployment ${stage.deployment}`,
   });
 };
 
+/**
+ * Has their number, unless the operator may not inspect the stage, or this node does not serve it.
+ * @type {(apiId: string, stage: string) => Promise<string>}
+ */
+const describeConnections = async (apiId, stage) => {
+  const listed = may(['inspect'], { apiId, stage }) ? await call('AdminService/ListApis') : undefined;
+  const api = listed?.apis.find((own) => own.apiId === apiId);
+  const served = stageOf(api, stage);
+  return served ? `the ${plural(served.connections, 'connection')}` : 'all connections';
+};
+
 /** @type {(api: DeployedApi, stage: DeployedStage) => Promise<void>} */
 export const remove = async ({ apiId, revision, stages }, { name }) => {
+  const closed = await describeConnections(apiId, name);
   const content = [
     h(
       'p',
       {},
-      'This closes all connections of the stage, and deletes its message histories. Keep the backend running until it has received their $disconnect events.',
+      `This closes ${closed} of the stage, and deletes its message histories. Keep the backend running until it has received their $disconnect events.`,
     ),
     stages.length === 1 &&
       h(
@@ -141,17 +154,19 @@ export const remove = async ({ apiId, revision, stages }, { name }) => {
   ];
   const submit = async (/** @type {Record<string, string>} */ values) => {
     if (values.name.trim() !== name) throw new Error(`nothing was removed: the stage's name is ${name}`);
-    return call('DeploymentService/RemoveStage', { apiId, stage: name, expectedRevision: revision });
+    return call('DeploymentService/RemoveStage', { apiId, stage: name, expectedRevision: revision }).catch((error) => {
+      if (codeOf(error) !== 'NotFound') throw error;
+      // An attempt whose response was lost may have removed the stage.
+      return { isApiRemoved: stages.length === 1, closed: undefined };
+    });
   };
   const done = await ask({ title: `Remove ${apiId} / ${name}`, action: 'Remove stage', content, submit }).catch(
     ifChanged('removed'),
   );
   if (!done) return;
   const removed = done.isApiRemoved ? `The API ${apiId}` : `The stage ${name}`;
-  showResult(
-    `${removed} is removed. Closed ${plural(done.closed, 'connection')}.`,
-    done.isApiRemoved ? undefined : { id: apiId },
-  );
+  const effect = done.closed === undefined ? '' : ` Closed ${plural(done.closed, 'connection')}.`;
+  showResult(`${removed} is removed.${effect}`, done.isApiRemoved ? undefined : { id: apiId });
 };
 
 /** @type {(apiId: string, deployment: number) => Promise<void>} */
@@ -163,7 +178,7 @@ const download = async (apiId, deployment) => {
   }).click();
 };
 
-/** @type {(api: DeployedApi, stage: DeployedStage) => HTMLElement} */
+/** @type {(api: DeployedApi, stage: DeployedStage) => unknown[]} */
 export const history = (api, stage) => {
   const row = (/** @type {StageChange} */ { deployment, atMs, author, note }, /** @type {number} */ place) => {
     /** @type {(text: string, task: () => Promise<void>) => HTMLElement} */
@@ -185,5 +200,9 @@ export const history = (api, stage) => {
         ),
     );
   };
-  return table(['Deployment', 'Time', 'Author', 'Note', ''], stage.history.map(row), '');
+  return [
+    table(['Deployment', 'Time', 'Author', 'Note', ''], stage.history.map(row), ''),
+    !api.mayDeploy &&
+      h('p', { class: 'hint' }, withCode(`Changing this API needs the permission \`${api.apiId}/*/deploy\`.`)),
+  ];
 };

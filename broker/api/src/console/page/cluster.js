@@ -4,6 +4,7 @@ import { repeat } from './api.js';
 import { call } from './calls.js';
 import { otherCells } from './cells.js';
 import { count, h, plural, redraw } from './dom.js';
+import { lacking, may } from './endpoints.js';
 import { nodeCard } from './nodes.js';
 import { messageChart } from './rates.js';
 
@@ -32,5 +33,6 @@ export const showCluster = (view) => repeat(async () => {
     h('div', { class: 'rates' }, messageChart(cluster)),
     pending > 0 && h('p', { class: 'faint' }, `${plural(pending, 'closed connection')}: $disconnect is still pending.`),
     h('div', { class: 'cards' }, cluster.nodes.map((node) => nodeCard(node, cluster))),
+    !may(['admin']) && lacking('Draining a node', ['admin']),
     otherCells(cluster));
 });

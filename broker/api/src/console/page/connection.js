@@ -262,7 +262,7 @@ class ConnectionPanel {
       [field('Message to the client', 'text', { class: 'wide', required: true })],
     );
     redraw(this.#disconnect, disconnect);
-    redraw(this.#post, post);
+    redraw(this.#post, post, !disconnect && lacking('Closing this connection', ['delete'], stage));
     this.#messages.hidden = false;
   }
 

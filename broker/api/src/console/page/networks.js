@@ -17,7 +17,8 @@ export function contains(network, address) {
  * @param {string} network
  */
 export function prefixOf(network) {
-  const [base, length] = network.split('/');
+  const [, base = '', length] = network.match(/^([^/]+)(?:\/(\d+))?$/) ?? [];
+  if (Number(length) > (base.includes(':') ? 128 : 32)) return undefined;
   const bits = bitsOf(base);
   return bits ? `${bits.length}:${bits.slice(0, Number(length ?? bits.length))}` : undefined;
 }

@@ -30,5 +30,6 @@ test('an address without a length is only itself, however it is written', () => 
 test('a network has no address of the other family, and an invalid one has none', () => {
   assert(!contains('::/0', '192.0.2.1'));
   assert(!contains('0.0.0.0/0', '::1'));
-  for (const network of ['', 'ann', '192.0.2', '192.0.2.256/0']) assert(!contains(network, '192.0.2.1'), network);
+  for (const network of ['', 'ann', '192.0.2', '192.0.2.256/0', '10.0.0.0/', '10.0.0.0/x', '192.0.2.1/33'])
+    assert(!contains(network, '192.0.2.1'), network);
 });
