@@ -18,6 +18,9 @@ import { ago } from './dom.js';
 /** A rolling upgrade of a large cluster has too many events for a note. */
 const EVENTS_NAMED_MAX = 6;
 
+/** @type {WeakMap<Cluster, number>} When each status was first used. A page draws it again later. */
+const statusTimesMs = new WeakMap();
+
 /**
  * Merges the departures that the nodes have seen. The oldest is first.
  * @param {Cluster} cluster
@@ -38,7 +41,8 @@ export function departuresOf({ nodes }) {
  * @param {Cluster} cluster
  */
 function eventsOf(cluster) {
-  const nowMs = Date.now();
+  const statusMs = statusTimesMs.get(cluster) ?? Date.now();
+  statusTimesMs.set(cluster, statusMs);
   // The first process of a node has no earlier counts to lose.
   const restarted = cluster.nodes.filter(({ uptimeMs, incarnation }) => uptimeMs > 0 && incarnation !== 1);
   return [
@@ -47,7 +51,7 @@ function eventsOf(cluster) {
       atMs,
       what: wasDrained ? 'was shut down' : 'dropped out',
     })),
-    ...restarted.map(({ nodeId, uptimeMs }) => ({ nodeId, atMs: nowMs - uptimeMs, what: 'started' })),
+    ...restarted.map(({ nodeId, uptimeMs }) => ({ nodeId, atMs: statusMs - uptimeMs, what: 'started' })),
   ].sort((one, other) => one.atMs - other.atMs);
 }
 

@@ -43,6 +43,13 @@ test('a restart leaves a gap, even if no node has seen the departure', () => {
   assert.match(gap.note, /Node 1 started at/);
 });
 
+test('a restart keeps its time when the same status is drawn again', (t) => {
+  const cluster = { nodes: [running(0, { incarnation: 2 })], runs: [] };
+  const first = gapSince(cluster, START_MS);
+  t.mock.timers.tick(8000);
+  assert.deepEqual(gapSince(cluster, START_MS), first);
+});
+
 test('a removed node has one mark, at the time when it was first missed', () => {
   const nodes = [
     running(0, { departures: [departure(2, 9000, false)] }),
