@@ -42,6 +42,7 @@ use crate::checks::grpc_status::{ApiError, BadRequest};
 use crate::checks::inputs::call_headers::{MessageContext, MessageHeaders};
 use crate::checks::inputs::fields::{IDEMPOTENCY_KEY_BYTES_MAX, TIMEOUT_MAX, parse_wait_for};
 use crate::checks::invalid_calls;
+use crate::checks::posts::grpc::is_body_fault;
 
 const PUBLISH_MANY: &str = "posthorn.v1.GroupService/PublishMany";
 /// The upper bound for `wait_max_ms`, which is longer than any call lasts by default. Each publish
@@ -103,7 +104,7 @@ impl PublishStream {
     ) -> Result<(), Status> {
         let history_window = Arc::new(Semaphore::new(HISTORY_BYTES_MAX));
         while let Some((PublishManyRequest { sequence, publish }, responder)) =
-            requests.next().await?
+            requests.next().await.inspect_err(|status| self.on_read_error(status))?
         {
             let span = begin_in_stream(PUBLISH_MANY);
             let trace = span.context();
@@ -128,6 +129,13 @@ impl PublishStream {
             requests.take_turns().await;
         }
         Ok(())
+    }
+
+    /// Records a request that ends the stream, because its framing is broken.
+    fn on_read_error(&self, status: &Status) {
+        if is_body_fault(status) {
+            invalid_calls::record(&self.engine, &self.caller, Verb::Post, None, status.message());
+        }
     }
 
     /// Starts a publish, and returns once the stream's next message may follow. `respond` is called

@@ -19,9 +19,9 @@ use tonic::{Code, Status};
 
 use crate::checks::bodies::framing::ENCODING;
 use crate::checks::callers::authentication::Authenticator;
-use crate::checks::grpc_status::{ApiError, BadRequest, DECODE_ERROR};
+use crate::checks::grpc_status::{BadRequest, DECODE_ERROR};
 use crate::checks::intake::Intake;
-use crate::checks::posts::grpc::PostCall;
+use crate::checks::posts::grpc::{PostCall, faulty_request};
 
 /// The checks that precede each gRPC call.
 #[derive(Clone)]
@@ -117,5 +117,5 @@ fn correct_decode_error(response: Response) -> Response {
     if status.code() != Code::Internal || !status.message().starts_with(DECODE_ERROR) {
         return response;
     }
-    Status::from(ApiError::from(BadRequest::Protobuf(status.message().to_owned()))).into_http()
+    faulty_request(BadRequest::Protobuf(status.message().to_owned()), None).into_http()
 }

@@ -1,5 +1,5 @@
-//! Shows operators the invalid calls for many connections. A backend may ignore the error, and its
-//! clients would then miss messages without a trace.
+//! Shows operators the invalid calls other than *posts* (messages for one connection). A backend
+//! may ignore the error, and its clients would then miss messages without a trace.
 //!
 //! Invariant: a gRPC or JSON publish that fails as invalid is recorded by [`on_response`], unless
 //! its method has marked the status as `recorded`. So a new check cannot forget to count.
@@ -12,16 +12,48 @@ use posthorn_auth::principal::Verb;
 use posthorn_authorization::callers::Caller;
 use posthorn_engine::entry_points::Engine;
 use posthorn_proto::v1::Audience;
+use posthorn_runtime::telemetry::RejectionCause;
 use posthorn_stages::Stage;
 use tonic::{Code, Status};
 
-use crate::checks::callers::rejections::FailedCall;
-use crate::checks::posts::grpc::unrecorded_error;
+use crate::checks::bodies::BodyError;
+use crate::checks::callers::rejections::{self, FailedCall};
+use crate::checks::posts::grpc::{is_body_fault, unrecorded_error};
 use crate::checks::posts::record::only_stage_of;
 
-/// Whether a path is that of `Publish`, `PublishBatch` or `PublishMany`.
-pub(crate) fn is_publish(path: &str) -> bool {
-    path.starts_with("/posthorn.v1.GroupService/Publish")
+/// A call that is rejected while its body is read.
+pub(crate) struct RejectedBody<'a> {
+    /// `None` if the call is signed, because only the body can verify a signature.
+    pub(crate) caller: Option<&'a Caller>,
+    /// The stage that the call's address selects.
+    pub(crate) stage: Option<&'a Arc<Stage>>,
+    pub(crate) is_publish: bool,
+    /// The gRPC method, or the pattern of the HTTP path.
+    pub(crate) call: &'a str,
+}
+
+impl RejectedBody<'_> {
+    /// Counts and lists an HTTP call, unless the check of the memory has done that.
+    pub(crate) fn record_http(self, engine: &Engine, error: BodyError) {
+        if error != BodyError::Busy {
+            self.record(engine, &error.to_string());
+        }
+    }
+
+    fn record(self, engine: &Engine, error: &str) {
+        let RejectedBody { caller, stage, is_publish, call } = self;
+        let stage = match caller {
+            Some(caller) => listed_stage(engine, caller, Verb::Post, stage.map(Arc::as_ref)),
+            None => stage.cloned(),
+        };
+        if is_publish {
+            engine.metrics().publishes.on_invalid();
+        } else {
+            rejections::count(engine, stage.as_ref(), RejectionCause::Body);
+        }
+        let error = format!("cannot read the caller's request for {call}: {error}");
+        list(engine, caller, stage.as_deref(), &error);
+    }
 }
 
 /// Returns the stage that an audience names, if it exists.
@@ -31,9 +63,6 @@ pub(crate) fn stage_of(engine: &Engine, audience: Option<&Audience>) -> Option<A
 }
 
 /// Counts and lists an invalid call that needs the permission `verb`.
-///
-/// It is listed under `stage` only if the caller has that permission there, so that it cannot fill
-/// the list of another team. Otherwise it belongs to the caller's only stage, or to none.
 pub(crate) fn record(
     engine: &Engine,
     caller: &Caller,
@@ -42,26 +71,50 @@ pub(crate) fn record(
     error: &str,
 ) {
     engine.metrics().publishes.on_invalid();
-    let named =
-        stage.filter(|stage| caller.may(verb, &stage.identity.api_id, &stage.identity.name));
-    let only_stage = only_stage_of(engine, caller);
+    list(engine, Some(caller), listed_stage(engine, caller, verb, stage).as_deref(), error);
+}
+
+/// Records a gRPC or JSON call of the method at `path` whose request cannot be read, or a publish
+/// whose whole request is invalid.
+pub(crate) fn on_response(engine: &Engine, caller: &Caller, path: &str, response: &Response) {
+    if let Some(status) = response.extensions().get::<Status>()
+        && let Some(error) = unrecorded_error(status)
+    {
+        // `Publish`, `PublishBatch` or `PublishMany`.
+        let is_publish = path.starts_with("/posthorn.v1.GroupService/Publish");
+        if is_body_fault(status) {
+            let body = RejectedBody { caller: Some(caller), stage: None, is_publish, call: path };
+            body.record(engine, error);
+        } else if is_publish && matches!(status.code(), Code::InvalidArgument | Code::OutOfRange) {
+            record(engine, caller, Verb::Post, None, error);
+        }
+    }
+}
+
+/// Returns `stage` only if the caller has the permission `verb` there, so that it cannot fill the
+/// list of another team. Otherwise the call belongs to the caller's only stage, or to none.
+fn listed_stage(
+    engine: &Engine,
+    caller: &Caller,
+    verb: Verb,
+    stage: Option<&Stage>,
+) -> Option<Arc<Stage>> {
+    match stage.map(|stage| &stage.identity) {
+        Some(named) if caller.may(verb, &named.api_id, &named.name) => {
+            engine.stages().named(&named.api_id, &named.name).cloned()
+        }
+        _ => only_stage_of(engine, caller),
+    }
+}
+
+fn list(engine: &Engine, caller: Option<&Caller>, stage: Option<&Stage>, error: &str) {
     let failure = FailedCall {
-        stage: named.or(only_stage.as_deref()),
+        stage,
         reason: FailureReason::PostFailed,
         address: None,
-        principal: Some(caller.name()),
+        principal: caller.map(Caller::name),
         connection: None,
         error,
     };
     failure.list(engine);
-}
-
-/// Records a publish whose whole request is invalid, for example because it cannot be decoded.
-pub(crate) fn on_response(engine: &Engine, caller: &Caller, response: &Response) {
-    if let Some(status) = response.extensions().get::<Status>()
-        && matches!(status.code(), Code::InvalidArgument | Code::OutOfRange)
-        && let Some(error) = unrecorded_error(status)
-    {
-        record(engine, caller, Verb::Post, None, error);
-    }
 }

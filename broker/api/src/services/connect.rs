@@ -258,7 +258,10 @@ impl ConnectBodyReader {
         // `body_bytes` counts all that arrives, but `received` keeps nothing beyond `bytes_max`.
         let mut received = Vec::new();
         let mut body_bytes = 0;
-        let incomplete = || invalid("request: the rest of the body has not arrived");
+        let incomplete = || {
+            let fault = BadRequest::Invalid("request: the rest of the body has not arrived");
+            faulty_request(fault, None)
+        };
         while body_bytes <= bytes_max + DROPPED_BYTES_MAX
             && let Some(frame) =
                 tokio::time::timeout(SILENCE_MAX, body.frame()).await.map_err(|_| incomplete())?
@@ -281,7 +284,7 @@ impl ConnectBodyReader {
             let compressed = std::mem::take(&mut received);
             // Decompress one byte more than the limit, to detect a body that is too large.
             body_bytes = decompress(&compressed, bytes_max + 1, &mut received)
-                .map_err(|error| ApiError::from(BadRequest::Gzip(error.to_string())))?;
+                .map_err(|error| faulty_request(BadRequest::Gzip(error.to_string()), None))?;
         }
         let reject = |fault| faulty_request(fault, named_connection::in_request(&received));
         if body_bytes > bytes_max {

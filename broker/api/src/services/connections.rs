@@ -2,7 +2,6 @@
 //! backend to one connection) and to other calls for one connection, and their outcomes to
 //! responses.
 
-use std::error::Error as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,7 +30,7 @@ use posthorn_types::message::post::{Post, PostBody};
 use posthorn_types::message::websocket::{Message, MessageKind, compact};
 use posthorn_types::queues::outbox::Progress;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::calls::call_span::{
     begin_grpc, begin_in_stream, end_grpc, end_in_stream, set_connection_id,
@@ -48,7 +47,9 @@ use crate::checks::inputs::fields::{
     IDEMPOTENCY_KEY_BYTES_MAX, parse_close_frame, parse_connection_id, parse_wait_for,
     request_deadline,
 };
-use crate::checks::posts::grpc::{POST_TO_CONNECTION, POST_TO_CONNECTIONS, naming, recorded};
+use crate::checks::posts::grpc::{
+    POST_TO_CONNECTION, POST_TO_CONNECTIONS, is_body_fault, naming, recorded,
+};
 use crate::checks::posts::named_connection;
 use crate::checks::posts::record::{PostOrigin, PostRecord};
 use crate::services::grpc_service::grpc_service;
@@ -380,10 +381,7 @@ impl PostStream {
     /// Records a request that ends the stream, because its framing is broken. Other errors belong
     /// to no request: the caller has left or lost its access, or the node is leaving.
     fn on_read_error(&self, status: &Status) {
-        let is_from_transport = status.source().is_some();
-        if !is_from_transport
-            && matches!(status.code(), Code::Internal | Code::InvalidArgument | Code::OutOfRange)
-        {
+        if is_body_fault(status) {
             self.begin_record().on_status(status);
         }
     }

@@ -33,7 +33,7 @@ use tonic::Status;
 use crate::checks::bodies::call_charge::CallCharge;
 use crate::checks::bodies::request_cost::{self, ScanError};
 use crate::checks::grpc_status::{ApiError, BadRequest, DECODE_ERROR};
-use crate::checks::posts::grpc::faulty_request;
+use crate::checks::posts::grpc::{faulty_request, naming};
 use crate::checks::posts::named_connection;
 
 /// The length of a message's prefix: a compression flag, and the message's length in four bytes.
@@ -153,9 +153,8 @@ impl MessageReader {
         };
         // Reject a second request, which tonic would decode and then ignore.
         if self.has_single_request_begun {
-            return Err(to_body_error(BadRequest::Invalid(
-                "request: this method takes one message",
-            )));
+            let fault = BadRequest::Invalid("request: this method takes one message");
+            return Err(axum::Error::new(faulty_request(fault, None)));
         }
         self.has_single_request_begun = !self.is_stream;
 
@@ -175,7 +174,9 @@ impl MessageReader {
         let mut message = match self.take(&copied_prefix, PREFIX_BYTES + kept_bytes).await? {
             Some(message) => message,
             // tonic uses this status for a length above the limit.
-            None if is_cut => return Err(axum::Error::new(Status::out_of_range(INCOMPLETE))),
+            None if is_cut => {
+                return Err(axum::Error::new(naming(Status::out_of_range(INCOMPLETE), None)));
+            }
             None => return Err(malformed(INCOMPLETE)),
         };
         // Skip the part that was cut off, even if no request follows. A proxy that is still sending
@@ -312,5 +313,5 @@ pub(crate) fn to_body_error(fault: impl Into<ApiError>) -> axum::Error {
 
 /// Returns the error for broken framing, with the status `INTERNAL`, as gRPC prescribes.
 fn malformed(message: &'static str) -> axum::Error {
-    axum::Error::new(Status::internal(message))
+    axum::Error::new(naming(Status::internal(message), None))
 }

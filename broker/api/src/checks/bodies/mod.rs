@@ -33,11 +33,17 @@ const DROPPED_BYTES_MAX: u64 = 1024 * 1024;
 pub(crate) struct Transcoded;
 
 /// Why a body could not be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BodyError {
-    TooLarge,
+    #[error("the body has more than {bytes_max} bytes (`api.payload_bytes_max`)")]
+    TooLarge { bytes_max: usize },
     /// The caller stopped sending before the end of the body.
+    #[error("the body is incomplete")]
     Incomplete,
-    /// The node has no memory for the body.
+    #[error("the body did not arrive in time")]
+    Timeout,
+    /// The node has no memory for the body. The check of the memory has recorded that.
+    #[error("too many requests are in progress")]
     Busy,
 }
 
@@ -100,7 +106,7 @@ async fn collect(
 ) -> Result<Bytes, BodyError> {
     let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     if announced > bytes_max {
-        return Err(BodyError::TooLarge);
+        return Err(BodyError::TooLarge { bytes_max });
     }
 
     let mut bytes = Vec::new();
@@ -108,7 +114,7 @@ async fn collect(
         let data = frame.map_err(|_| BodyError::Incomplete)?.into_data().unwrap_or_default();
         let needed = bytes.len() + data.len();
         if needed > bytes_max {
-            return Err(BodyError::TooLarge);
+            return Err(BodyError::TooLarge { bytes_max });
         }
         if needed > bytes.capacity() {
             let capacity = announced.max(2 * bytes.capacity()).clamp(needed, bytes_max);

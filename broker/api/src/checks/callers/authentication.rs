@@ -60,7 +60,7 @@ type Revocation = BoxFuture<'static, Status>;
 /// An authenticated call whose response has not begun yet.
 pub(crate) struct AuthenticatedCall {
     caller: Caller,
-    is_publish: bool,
+    uri: Uri,
     /// Set if a revocation must also end the responses, because they do not answer individual
     /// requests.
     revocation: Option<Revocation>,
@@ -142,20 +142,20 @@ impl Authenticator {
         let side = if is_fresh { BodyRole::FreshRequest } else { BodyRole::Requests };
         let revocation =
             wait_for_revocation(call, request.uri().clone(), self.engine.metrics().clone()).boxed();
-        let is_publish = invalid_calls::is_publish(request.uri().path());
+        let uri = request.uri().clone();
         if REQUEST_RESPONSE_METHODS.contains(request.uri().path()) {
             RevocableBody::wrap(request.body_mut(), side, revocation);
-            return AuthenticatedCall { caller, is_publish, revocation: None };
+            return AuthenticatedCall { caller, uri, revocation: None };
         }
 
         let revocation = revocation.shared();
         RevocableBody::wrap(request.body_mut(), side, revocation.clone().boxed());
-        AuthenticatedCall { caller, is_publish, revocation: Some(revocation.boxed()) }
+        AuthenticatedCall { caller, uri, revocation: Some(revocation.boxed()) }
     }
 }
 
 impl AuthenticatedCall {
-    /// Reports a failed post, an invalid publish or a denied call. Names the principal in a denial,
+    /// Reports a failed post, an invalid request or a denied call. Names the principal in a denial,
     /// and makes a stream of responses end if the caller loses its access.
     pub(crate) fn on_response(
         self,
@@ -165,10 +165,10 @@ impl AuthenticatedCall {
     ) {
         match post {
             Some(post) => post.on_response(engine, &self.caller, response),
-            None => report_denial(&self.caller, response.headers()),
-        }
-        if self.is_publish {
-            invalid_calls::on_response(engine, &self.caller, response);
+            None => {
+                report_denial(&self.caller, response.headers());
+                invalid_calls::on_response(engine, &self.caller, self.uri.path(), response);
+            }
         }
         name_principal_in_denial(&self.caller, response.headers_mut());
         // A status in the headers is final, and no body may follow it.

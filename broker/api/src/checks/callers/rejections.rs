@@ -113,6 +113,7 @@ impl RejectionLog {
             }
             RejectionCause::Permission => FailureReason::CallerPermission,
             RejectionCause::Address => FailureReason::UnknownStage,
+            RejectionCause::Body => FailureReason::PostFailed,
         };
         let stage = stage.map(Arc::as_ref);
         FailedCall { stage, reason, address, principal, connection: None, error }

@@ -88,6 +88,11 @@ pub(crate) fn unrecorded_error(status: &Status) -> Option<&str> {
     }
 }
 
+/// Whether a status rejects a request that was not decoded.
+pub(crate) fn is_body_fault(status: &Status) -> bool {
+    matches!(find_note(status), Some(StatusNote::Names(_) | StatusNote::QuotesPayload(_)))
+}
+
 /// Whether a path is that of a method that posts.
 pub(crate) fn is_post(path: &str) -> bool {
     matches!(path.strip_prefix('/'), Some(POST_TO_CONNECTION | POST_TO_CONNECTIONS))

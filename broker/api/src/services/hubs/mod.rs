@@ -63,7 +63,7 @@ use crate::checks::callers::audit::{self, Audit};
 use crate::checks::callers::rejections::RejectionLog;
 use crate::checks::callers::slot::on_authenticated;
 use crate::checks::http_request::{HttpRequest, data_type_from_headers, with_unreached_cells};
-use crate::checks::invalid_calls;
+use crate::checks::invalid_calls::{self, RejectedBody};
 use crate::checks::stages::known_stages::KnownStages;
 use crate::checks::stages::misdirected::MisdirectedCall;
 use crate::services::hubs::inputs::{GroupChange, parse_group};
@@ -137,11 +137,10 @@ impl HubApi {
         let stages = &known_stages.stages;
         let path = head.uri.path();
 
+        // The path is `/api/hubs/{hub}/…`.
+        let addressed_stage = || stages.hub(path.split('/').nth(3)?);
         let unauthorized = |fault: Option<&str>| {
-            // The path is `/api/hubs/{hub}/…`.
-            let hub = path.split('/').nth(3);
-            let stage = hub.and_then(|hub| stages.hub(hub));
-            self.rejections.on_unauthenticated(&head.extensions, stage, fault);
+            self.rejections.on_unauthenticated(&head.extensions, addressed_stage(), fault);
             HubRejection::Unauthorized
         };
         let token = find_bearer_token(&head.headers).ok_or_else(|| unauthorized(None))?;
@@ -151,16 +150,31 @@ impl HubApi {
             unauthorized(Some(&reason.to_string()))
         })?;
 
-        let (body, _charge) = self.read_body(&head, body).await?;
+        let parsed = operation::parse(&head.method, path);
+        let caller = self.callers.known().caller(principal);
+        let (body, _charge) = self.read_body(&head, body).await.map_err(|error| {
+            let is_publish = matches!(parsed, Ok((_, HubOperation::Send(_))));
+            RejectedBody {
+                caller: Some(&caller),
+                stage: addressed_stage(),
+                is_publish,
+                call: ROUTE,
+            }
+            .record_http(&self.engine, error);
+            match error {
+                BodyError::Busy => HubRejection::Unavailable(DeliverError::BUSY),
+                BodyError::TooLarge { .. } | BodyError::Incomplete | BodyError::Timeout => {
+                    HubRejection::bad_request(error.to_string())
+                }
+            }
+        })?;
         on_authenticated(&head.extensions);
 
-        let parsed = operation::parse(&head.method, path);
         // A close is audited even if it is throttled, so the path is parsed before the rate limits
         // apply. An invalid path is reported only after them.
         if let Ok((_, HubOperation::Close(_))) = parsed {
             audit::expect(&mut head.extensions, &principal.name, "CloseConnections", path);
         }
-        let caller = self.callers.known().caller(principal);
         // Charge the caller's own rate limit, and then that of the whole account.
         caller.take().map_err(HubRejection::Throttled)?;
         self.engine.calls.charge_call(&caller).map_err(HubRejection::Throttled)?;
@@ -215,23 +229,13 @@ impl HubApi {
     }
 
     /// Reads the whole body, and charges the call to the node's memory.
-    async fn read_body(
-        &self,
-        head: &Parts,
-        body: Body,
-    ) -> Result<(Bytes, CallCharge), HubRejection> {
+    async fn read_body(&self, head: &Parts, body: Body) -> Result<(Bytes, CallCharge), BodyError> {
         let mut charge = BodyCharge::new(&self.engine, &head.extensions);
         let read = bodies::read(body, self.payload_bytes_max, move |bytes| charge.cover(bytes));
-        let body = match tokio::time::timeout(BODY_TIMEOUT, read).await {
-            Ok(Ok(body)) => body,
-            Ok(Err(BodyError::Busy)) => return Err(HubRejection::Unavailable(DeliverError::BUSY)),
-            Ok(Err(_)) => {
-                return Err(HubRejection::bad_request("the body is too large or incomplete"));
-            }
-            Err(_) => return Err(HubRejection::bad_request("the body did not arrive in time")),
-        };
+        let body = tokio::time::timeout(BODY_TIMEOUT, read).await;
+        let body = body.map_err(|_| BodyError::Timeout)??;
         let charge = CallCharge::new(&self.engine, &head.extensions, body.len());
-        Ok((body, charge.map_err(HubRejection::Unavailable)?))
+        Ok((body, charge.map_err(|_| BodyError::Busy)?))
     }
 
     /// Returns the rejection for a hub that this node does not serve. It is a temporary error

@@ -4,13 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody as _};
-use axum::http::Version;
 use axum::http::request::Parts;
+use axum::http::{Method, Version};
 use posthorn_engine::entry_points::Engine;
 use tokio::sync::Semaphore;
 
 use crate::checks::bodies::{self, BodyCharge, BodyError};
+use crate::checks::callers::hosts::request_host;
+use crate::checks::invalid_calls::RejectedBody;
+use crate::services::management::address::BackendAddress;
 use crate::services::management::identity::ClaimedIdentity;
+use crate::services::management::path::{ManagementPath, PathResource};
 use crate::services::management::response::ManagementRejection;
 
 /// Maximum time for a body to arrive.
@@ -56,13 +60,36 @@ impl ManagementBodies {
             let mut charge = BodyCharge::new(&self.engine, &head.extensions);
             bodies::read(body, self.bytes_max, move |bytes| charge.cover(bytes)).await
         };
-        match tokio::time::timeout(TIMEOUT, read).await {
-            Ok(Ok(body)) => Ok(body),
-            Ok(Err(BodyError::TooLarge)) => Err(ManagementRejection::TooLarge),
-            Ok(Err(BodyError::Incomplete)) => Err(ManagementRejection::IncompleteBody),
-            Ok(Err(BodyError::Busy)) => Err(ManagementRejection::Busy),
-            Err(_) => Err(ManagementRejection::BodyTimeout),
+        let body = tokio::time::timeout(TIMEOUT, read).await.unwrap_or(Err(BodyError::Timeout));
+        body.map_err(|error| {
+            self.record(head, identity, error);
+            match error {
+                BodyError::TooLarge { .. } => ManagementRejection::TooLarge,
+                BodyError::Incomplete => ManagementRejection::IncompleteBody,
+                BodyError::Timeout => ManagementRejection::BodyTimeout,
+                BodyError::Busy => ManagementRejection::Busy,
+            }
+        })
+    }
+
+    /// Records a call whose body is rejected, unless it is a post, which has its own record.
+    fn record(&self, head: &Parts, identity: &ClaimedIdentity<'_>, error: BodyError) {
+        let Some(resource) = PathResource::in_path(head.uri.path()) else { return };
+        let is_message = head.method == Method::POST;
+        if is_message && resource == PathResource::Connection {
+            return;
         }
+
+        let path = ManagementPath::parse(head.uri.path());
+        let prefix = path.as_ref().map_or("", |path| &path.prefix);
+        let address = BackendAddress::resolve(&self.engine, request_host(head), prefix);
+        let body = RejectedBody {
+            caller: identity.caller(),
+            stage: address.unique_stage(),
+            is_publish: is_message,
+            call: resource.route(),
+        };
+        body.record_http(&self.engine, error);
     }
 
     async fn read_signed(&self, head: &Parts, body: Body) -> Result<Bytes, BodyError> {

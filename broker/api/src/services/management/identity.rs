@@ -69,6 +69,14 @@ fn is_signed(head: &Parts) -> bool {
 }
 
 impl ClaimedIdentity<'_> {
+    /// Returns the caller, if it is already authenticated.
+    pub(super) fn caller(&self) -> Option<&Caller> {
+        match self {
+            ClaimedIdentity::Known(caller) => Some(caller),
+            ClaimedIdentity::Signed(_) => None,
+        }
+    }
+
     /// Verifies the signature over the whole request, if there is one, and returns the caller.
     pub(super) fn confirm(
         self,

@@ -250,8 +250,9 @@ fn describe_outcomes(registry: &mut Registry, stage: &[LabelValues], route: &[La
     registry.describe_counters(
         CALLS_REJECTED,
         with_label(stage, ("cause", Values::from_label::<RejectionCause>())),
-        "Calls of backends that were rejected for their credentials, permissions or address. `api` and \
-         `stage` are empty unless the node has read the name of a configured stage.",
+        "Calls of backends that were rejected for their credentials, permissions or address, or \
+         for a body that the node cannot read. Posts and publishes with such a body count among \
+         their own outcomes instead. `api` and `stage` are empty unless the node knows the stage.",
     );
 }
 

@@ -53,6 +53,7 @@ label! {
         InvalidCredentials => "invalid_credentials",
         Permission => "permission",
         Address => "address",
+        Body => "body",
     }
 }
 
