@@ -202,12 +202,16 @@ async fn a_client_may_use_a_token_or_a_session_cookie() {
         );
         apis.replace("authorization_type: JWT", "authorization_type: ANY")
             .replace("authorizer_id: tokens", "authorizer_ids: [tokens, session]")
+            .replace("authorization_scopes: [admin, write]", "")
+            .replace("close_when_token_expires: true", "authorization_scopes: [admin, write]")
             .replace("authorizers:\n", &cookie)
     })
     .await;
     let bearer = format!("Bearer {}", key.token(&claims(json!({}))));
+    let without_scope = format!("Bearer {}", key.token(&claims(json!({ "scope": "read" }))));
     for (headers, user) in [
         (&[("authorization", &*bearer)][..], Ok("ada")),
+        (&[("authorization", &*without_scope)], Err(403)),
         (&[("cookie", "session=ada")], Ok("by-cookie")),
         (&[("authorization", "Bearer x"), ("cookie", "session=ada")], Ok("by-cookie")),
         (&[("authorization", "Bearer x"), ("cookie", "session=eve")], Err(403)),

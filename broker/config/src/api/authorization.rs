@@ -236,12 +236,11 @@ impl RawRoute {
         let has_scopes = !self.authorization_scopes.is_empty();
         // An unknown authorizer has an error of its own.
         let may_be_jwt = |id: &String| api.authorizers.get(&**id).is_none_or(RawAuthorizer::is_jwt);
-        if has_scopes
-            && kind != AuthorizationType::Jwt
-            && !self.authorizer_ids.iter().any(may_be_jwt)
-        {
-            let message = "requires an authorizer of the type JWT, because no other checks scopes: \
-                name one, or remove this key";
+        let checks_scopes = kind == AuthorizationType::Jwt
+            || (is_any && self.authorizer_ids.iter().all(may_be_jwt));
+        if has_scopes && !checks_scopes {
+            let message = "requires that the route has only authorizers of the type JWT, because \
+                no others check scopes: move this key to a JWT authorizer, or remove it";
             return Err(Fault::new(key_path("authorization_scopes"), message));
         }
         Ok(())

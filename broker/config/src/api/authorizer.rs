@@ -113,6 +113,10 @@ pub(super) struct RawAuthorizer {
     timeout_in_millis: Option<Limit<Millis>>,
     /// JWT only: the issuer, and rules for its tokens. Its strings may contain stage variables.
     jwt_configuration: Option<RawJwt>,
+    /// JWT only: a token must have one of these scopes. Use it instead of the route's setting, if
+    /// the route's authorizers differ.
+    #[serde(default)]
+    authorization_scopes: Vec<String>,
     /// JWT only: whether to close a connection, with 1008, when its token expires. Default: true
     /// for hub clients, and for other connections that have no maximum lifetime.
     #[schemars(extend("x-blank" = Blank::Unsafe("connections would outlive their tokens")))]
@@ -196,6 +200,7 @@ impl RawAuthorizer {
         context: &ParseContext<'_>,
     ) -> Result<AuthorizerSettings, Fault> {
         let jwt_settings = [
+            ("authorization_scopes", !self.authorization_scopes.is_empty()),
             ("close_when_token_expires", self.close_when_token_expires.is_some()),
             ("kept_claims", self.kept_claims.is_some()),
             ("groups_claim", self.groups_claim.is_some()),
@@ -236,13 +241,18 @@ impl RawAuthorizer {
             let message = "is only valid with authorizer_type REQUEST: remove it";
             return Err(Fault::new(format!("{place}.timeout_in_millis"), message));
         }
+        if !scopes.is_empty() && !self.authorization_scopes.is_empty() {
+            let message = "is also set on the route $connect: remove one of them";
+            return Err(Fault::new(format!("{place}.authorization_scopes"), message));
+        }
 
         let token_sources = if self.identity_source.is_empty() {
             parse_all(place, &["route.request.header.Authorization".to_owned()])?
         } else {
             self.sources(place)?
         };
-        let scopes = scopes.iter().map(|scope| scope.as_str().into()).collect();
+        let scopes = scopes.iter().chain(&self.authorization_scopes);
+        let scopes = scopes.map(|scope| scope.as_str().into()).collect();
         let name = place.into();
         let place = format!("{place}.jwt_configuration");
         let filled = jwt.for_stage(&place, variables)?;

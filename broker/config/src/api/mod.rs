@@ -283,7 +283,7 @@ struct RawRoute {
     /// client.
     #[serde(default)]
     authorizer_ids: Vec<String>,
-    /// `$connect` with JWT only: a token must have one of these scopes.
+    /// `$connect` only, if all its authorizers are JWT: a token must have one of these scopes.
     #[serde(default)]
     authorization_scopes: Vec<String>,
     /// `$connect` only: clients need an API key whose usage plan includes the stage.

@@ -83,8 +83,8 @@ const RULES: [Rule; 4] = [
     },
     Rule { apply: state_open_connect, effect: "`authorization_type: NONE` on $connect" },
     Rule {
-        apply: remove_unchecked_scopes,
-        effect: "no `authorization_scopes`, because none of its authorizers checks them",
+        apply: move_scopes_to_authorizers,
+        effect: "`authorization_scopes` only in JWT authorizers, because no others check them",
     },
 ];
 
@@ -224,21 +224,25 @@ fn state_open_connect(api: &mut Value) -> bool {
     true
 }
 
-/// Removes the scopes of `$connect` if its `authorizer_ids` name no JWT authorizer.
-fn remove_unchecked_scopes(api: &mut Value) -> bool {
+/// Moves the scopes of `$connect` to its JWT authorizers, if its `authorizer_ids` name others.
+fn move_scopes_to_authorizers(api: &mut Value) -> bool {
+    const SCOPES: &str = "authorization_scopes";
     let connect = &api["routes"][RouteKey::CONNECT];
-    let Some(ids) = connect["authorizer_ids"].as_array() else { return false };
-    let is_external = |id: &Value| {
-        id.as_str().is_some_and(|id| !api["authorizers"][id]["authorizer_uri"].is_null())
-    };
-    if ids.is_empty()
-        || connect["authorization_scopes"][0].is_null()
-        || !ids.iter().all(is_external)
-    {
+    let scopes = connect[SCOPES].clone();
+    let ids = connect["authorizer_ids"].as_array().cloned().unwrap_or_default();
+    let (jwt_ids, other_ids): (Vec<_>, Vec<_>) = ids
+        .iter()
+        .filter_map(Value::as_str)
+        .partition(|id| api["authorizers"][id]["jwt_configuration"].is_object());
+    if scopes[0].is_null() || other_ids.is_empty() {
         return false;
     }
+
+    for id in jwt_ids {
+        api["authorizers"][id][SCOPES] = scopes.clone();
+    }
     let route = api["routes"][RouteKey::CONNECT].as_object_mut();
-    route.and_then(|route| route.shift_remove("authorization_scopes")).is_some()
+    route.and_then(|route| route.shift_remove(SCOPES)).is_some()
 }
 
 /// Returns a member of an object, and adds it as an empty section if it is missing.
@@ -472,9 +476,13 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_api_loses_only_the_scopes_that_nothing_checks() {
+    fn a_stored_api_keeps_its_scopes_where_they_are_checked() {
         let jwt = json!({ "issuer": "i", "audience": ["a"], "jwks_uri": "https://a.test/" });
-        for (ids, is_checked) in [(json!(["own"]), false), (json!(["own", "jwt"]), true)] {
+        for (ids, is_valid, is_moved) in [
+            (json!(["jwt"]), true, false),
+            (json!(["own"]), false, false),
+            (json!(["own", "jwt"]), false, true),
+        ] {
             let mut file = tree(&json!({}));
             let api = &mut file["apis"]["chat"];
             api["authorizers"] = json!({
@@ -484,9 +492,15 @@ mod tests {
             api["routes"]["$connect"] =
                 json!({ "authorizer_ids": ids, "authorization_scopes": ["s"] });
             let check = |file: &Value| check_definitions(Path::new("a.yaml"), &file.to_string());
-            assert_eq!(check(&file).is_ok(), is_checked);
-            assert_eq!(migrate_saved_file(&mut file), !is_checked);
+            assert_eq!(check(&file).is_ok(), is_valid, "{ids}");
+            let (stored, _) = Document::parse_exported("chat", &file.to_string()).unwrap();
+            assert_eq!(stored.migration_warning("prod").is_none(), is_valid, "{ids}");
+
+            assert_eq!(migrate_saved_file(&mut file), !is_valid, "{ids}");
             check(&file).unwrap();
+            assert_eq!(*stored.api(), file["apis"]["chat"]);
+            let scopes = &stored.api()["authorizers"]["jwt"]["authorization_scopes"];
+            assert_eq!(*scopes == json!(["s"]), is_moved, "{ids}");
         }
     }
 

@@ -82,6 +82,11 @@ samples:
             presence_data: [name]
   - apis:
       a:
+        routes: { $connect: { authorizer_id: j } }
+        authorizers: { j: { authorization_scopes: [s], jwt_configuration: { issuer: i, audience: [a], secret_file: secret } } }
+        stages: { s: { clients: [plain] } }
+  - apis:
+      a:
         tags: { a: b }
         routes: { $connect: { authorizer_ids: [r], request_parameters: { route.request.header.a: { required: true } } } }
         authorizers: { r: { authorizer_uri: "http://127.0.0.1:1/", identity_source: [route.request.header.a] } }

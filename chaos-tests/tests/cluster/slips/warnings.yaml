@@ -34,7 +34,27 @@ api_key_required without a value:
   errors: ["$connect.api_key_required: has no value"]
 scopes that nothing checks:
   api: { authorizers: *asked, routes: { $connect: { authorizer_ids: [a], authorization_scopes: [s] } }, stages: *plain }
-  errors: ["authorization_scopes: requires an authorizer of the type JWT"]
+  errors: ["authorization_scopes: requires that the route has only authorizers of the type JWT"]
+scopes that one of two authorizers would ignore:
+  api:
+    authorizers:
+      a: { authorizer_uri: "http://127.0.0.1:1/" }
+      j: { jwt_configuration: { issuer: i, audience: [a], jwks_uri: "https://a.test/" } }
+    routes: { $connect: { authorizer_ids: [j, a], authorization_scopes: [s] } }
+    stages: *plain
+  errors: ["authorization_scopes: requires that the route has only authorizers of the type JWT"]
+scopes of a route and of its authorizer:
+  api:
+    authorizers: { j: { authorization_scopes: [t], jwt_configuration: { issuer: i, audience: [a], jwks_uri: "https://a.test/" } } }
+    routes: { $connect: { authorizer_id: j, authorization_scopes: [s] } }
+    stages: *plain
+  errors: ["j.authorization_scopes: is also set on the route $connect"]
+scopes of a REQUEST authorizer:
+  api:
+    authorizers: { a: { authorization_scopes: [s], authorizer_uri: "http://127.0.0.1:1/" } }
+    routes: { $connect: { authorizer_id: a } }
+    stages: *plain
+  errors: ["a.authorization_scopes: is only valid with authorizer_type JWT"]
 a hub beside an authorizer:
   api: { authorizers: *asked, routes: { $connect: { authorizer_id: a } }, stages: { s: { clients: [hub] } } }
   errors: ["stages.s: must say whether the authorization of $connect applies"]
