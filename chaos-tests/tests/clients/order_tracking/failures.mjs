@@ -28,18 +28,25 @@ async function follow(name, user, order) {
   return tab;
 }
 
-/** Waits until the tabs show a status that is not yet published. */
+/** Waits until the tabs show a status that is not yet published. A page that joins late gets only the last 100. */
 async function areLive(...tabs) {
   const counts = tabs.map(({ order }) => published[order].length);
   for (const [index, { name, order, texts }] of tabs.entries()) {
-    await eventually(async () => assert((await texts("li")).includes(`${order}: ${counts[index] + 1}`), `${name} is stuck`));
+    const isNew = (text) => text.startsWith(order) && Number(text.split(": ")[1]) > counts[index];
+    await eventually(async () => assert((await texts("li")).some(isNew), `${name} is stuck`));
   }
+}
+
+/** Waits until the warehouse's calls that are now in flight have ended. */
+async function finishCalls() {
+  const counts = Object.values(published).map((texts) => [texts, texts.length]);
+  await eventually(() => assert(counts.every(([texts, count]) => texts.length > count), "the warehouse is stuck"));
 }
 
 async function goOffline(tab) {
   await tab.setOffline(true);
   await sleep(60_000);
-  assert((await tab.texts("li")).length < published[tab.order].length - 50, "the tab was not offline");
+  await eventually(async () => assert((await tab.texts("li")).length < published[tab.order].length - 50, "the tab was not offline"));
   await tab.setOffline(false);
 }
 
@@ -67,6 +74,8 @@ async function redeploy() {
     await Promise.all([stop(replicas[replica], signal), visit()]);
     await visit();
     await startReplica(replica);
+    // The balancer tries each replica once. A call that has found this one down would fail if the other stopped now.
+    await finishCalls();
     say(`replica ${replica} is new`);
   }
   await visitor.page.close();
@@ -105,9 +114,11 @@ const publishing = Object.keys(published).map(async (order) => {
 await areLive(...tabs, ben);
 await recovered();
 
-const firstNodeOf = (tab) => nodeOf(tab.events("connected")[0].connectionId);
-const frozenNode = firstNodeOf(stranded);
-const spared = [ben, cleo, dora].filter((tab) => firstNodeOf(tab) !== frozenNode);
+// A tab repeats a handshake that is slow, so its first connection may be gone.
+const currentNodeOf = (tab) => nodeOf(tab.events("connected").at(-1).connectionId);
+const frozenNode = currentNodeOf(stranded);
+const spared = [ben, cleo, dora].filter((tab) => currentNodeOf(tab) !== frozenNode);
+const connectsBefore = Object.fromEntries(spared.map(({ user }) => [user, connectsOf(user)]));
 assert(spared.length, "nginx has not spread the tabs");
 say("all tabs are open");
 await Promise.all([
@@ -133,8 +144,8 @@ for (const { name, events } of [offline, frozen]) assert(events("connected").len
 // These connections have outlasted their first tokens, and three killed nodes.
 for (const { user, events } of spared) {
   say(`${user}: ${events("tokenRefreshed").length} refreshes, ${connectsOf(user)} $connect`);
-  assert(events("tokenRefreshed").length >= 3, user);
-  assert.equal(connectsOf(user), 1, user);
+  await eventually(() => assert(events("tokenRefreshed").length >= 3, `${user} has too few refreshes`));
+  assert.equal(connectsOf(user), connectsBefore[user], `${user} has a new connection`);
 }
 assert.deepEqual(await cleo.texts("[role=alert]"), ["You cannot follow this order."]);
 assert.deepEqual(cleo.frames.filter(({ type }) => type === "message"), []);
