@@ -34,6 +34,9 @@ const BODY_BYTES_MAX: usize = 6 * 1024 * 1024;
 /// sixteenth of all allowed connections applies instead.
 const IDLE_CONNECTIONS_MAX: usize = 256;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The idle timeout that is assumed of a server that announces none. It is gunicorn's default, the
+/// shortest among common servers.
+const UNANNOUNCED_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const USER_AGENT: &str = concat!("posthorn/", env!("CARGO_PKG_VERSION"));
 
 /// An HTTP/1 client with a pool of connections, which its clones share.
@@ -225,7 +228,8 @@ pub(crate) fn require_plain_body(encoding: Option<&str>) -> Result<(), CallError
 /// cases:
 ///
 /// * It has been used for long enough. New connections then let calls reach new servers.
-/// * Its server is about to close it as idle. A call at that moment would fail.
+/// * Its server may be about to close it as idle. A call at that moment would fail, and could not
+///   be repeated, because the server may have handled it.
 fn retire_when_due(connection: CaptureConnection, usage: &ConnectionUsage, headers: &HeaderMap) {
     let retire = move || {
         if let Some(connected) = &*connection.connection_metadata() {
@@ -235,30 +239,29 @@ fn retire_when_due(connection: CaptureConnection, usage: &ConnectionUsage, heade
     let is_last_call = usage.count_call();
     if is_last_call {
         retire();
-    } else if usage.is_new()
-        && let Some(idle_max) = idle_max(headers)
-    {
-        // Start one task for the connection, at its first call.
-        let usage = usage.clone();
+    } else if let Some(stays_idle) = usage.stays_idle_for(idle_max(headers)) {
         tokio::spawn(async move {
-            usage.idle_for(idle_max).await;
-            retire();
+            if stays_idle.await {
+                retire();
+            }
         });
     }
 }
 
-/// Returns how long a connection may stay idle: a little less than a header such as
-/// `Keep-Alive: timeout=5` announces. Returns `None` if there is no such header, or if the pool's
-/// own timeout is not longer.
-fn idle_max(headers: &HeaderMap) -> Option<Duration> {
+/// Returns how long a connection may stay idle: a little less than its server allows.
+fn idle_max(headers: &HeaderMap) -> Duration {
+    let timeout = announced_timeout(headers).unwrap_or(UNANNOUNCED_TIMEOUT);
+    let margin = Duration::from_secs(1).min(timeout / 2);
+    IDLE_TIMEOUT.min(timeout - margin)
+}
+
+/// Reads a header such as `Keep-Alive: timeout=5`.
+fn announced_timeout(headers: &HeaderMap) -> Option<Duration> {
     let parameters = headers.get("keep-alive")?.to_str().ok()?.split(',');
     let (_, seconds) = parameters
         .filter_map(|parameter| parameter.split_once('='))
         .find(|(name, _)| name.trim().eq_ignore_ascii_case("timeout"))?;
-    let announced = Duration::from_secs(seconds.trim().parse().ok()?);
-    let margin = Duration::from_secs(1).min(announced / 2);
-    let idle_max = announced - margin;
-    if idle_max < IDLE_TIMEOUT { Some(idle_max) } else { None }
+    seconds.trim().parse().ok().map(Duration::from_secs)
 }
 
 /// Returns `headers`, preceded by the `defaults` that they do not set.
@@ -319,25 +322,47 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_idle_connection_is_not_used_up_to_its_announced_limit() {
+    async fn an_idle_connection_is_not_used_up_to_its_servers_limit() {
+        let (announced, unannounced, long, after_slow_call) = tokio::join!(
+            connections_of_calls("Keep-Alive: max=9, timeout=1\r\n", &[(0, 1000), (0, 0)]),
+            connections_of_calls("", &[(0, 2000), (0, 0)]),
+            connections_of_calls("Keep-Alive: timeout=75\r\n", &[(0, 2000), (0, 0)]),
+            connections_of_calls("", &[(0, 0), (1500, 2000), (0, 0)]),
+        );
+        assert_eq!((announced, unannounced, long), (vec![0, 1], vec![0, 1], vec![0, 0]));
+        assert_ne!(after_slow_call[1], after_slow_call[2]);
+    }
+
+    /// Returns the number of the connection on which each call has arrived. `calls` has the
+    /// milliseconds that each one takes, and those of the pause after it.
+    async fn connections_of_calls(header: &'static str, calls: &[(u64, u64)]) -> Vec<u8> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}/", listener.local_addr().unwrap());
-        // It closes each connection just as a second request arrives.
+        let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(async move {
-            let reply = b"HTTP/1.1 204 No Content\r\nKeep-Alive: max=9, timeout=1\r\n\r\n";
-            while let Ok((mut stream, _)) = listener.accept().await {
-                tokio::spawn(async move {
-                    stream.read_buf(&mut Vec::with_capacity(1024)).await?;
-                    stream.write_all(reply).await?;
-                    stream.read_u8().await
-                });
+            for number in 0..9 {
+                let (stream, _) = listener.accept().await.unwrap();
+                tokio::spawn(serve(stream, number, header));
             }
         });
         let client = HttpClient::new(&EgressPolicy::default());
-        for _ in 0..2 {
-            let request = Request::post(&url).body(Full::default()).unwrap();
-            assert_eq!(client.send(request, None).await.unwrap().status, 204);
-            tokio::time::sleep(Duration::from_secs(1)).await;
+        let mut connections = Vec::new();
+        for (takes_ms, pause_ms) in calls {
+            let request = Request::post(format!("{url}/{takes_ms}")).body(Full::default()).unwrap();
+            connections.push(client.send(request, None).await.unwrap().body[0] - b'0');
+            tokio::time::sleep(Duration::from_millis(*pause_ms)).await;
+        }
+        connections
+    }
+
+    /// Responds with the connection's number, after the milliseconds in a request's path.
+    async fn serve(mut stream: tokio::net::TcpStream, number: u8, header: &str) {
+        let mut request = Vec::with_capacity(1024);
+        while stream.read_buf(&mut request).await.is_ok_and(|length| length > 0) {
+            let path = str::from_utf8(&request).unwrap().split(' ').nth(1).unwrap();
+            tokio::time::sleep(Duration::from_millis(path[1..].parse().unwrap())).await;
+            let response = format!("HTTP/1.1 200 OK\r\n{header}Content-Length: 1\r\n\r\n{number}");
+            stream.write_all(response.as_bytes()).await.unwrap();
+            request.clear();
         }
     }
 }

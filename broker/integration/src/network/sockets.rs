@@ -31,8 +31,16 @@ const RETIREMENT_THRESHOLDS: [(u32, Duration); 2] =
 #[derive(Clone)]
 pub(crate) struct ConnectionUsage {
     opened_at: Instant,
-    /// The number of calls, and when the last one got its response.
-    calls: Arc<Mutex<(u32, Instant)>>,
+    calls: Arc<Mutex<Calls>>,
+}
+
+#[derive(Default)]
+struct Calls {
+    count: u32,
+    /// When the last call got its response. `None` once the next call has begun.
+    idle_since: Option<Instant>,
+    /// Whether a task is in [`ConnectionUsage::stays_idle_for`].
+    is_watched: bool,
 }
 
 /// The limit of open sockets, which issues their permits.
@@ -47,6 +55,7 @@ pub struct Socket {
     /// A timer for the TLS handshake. If it ends before the server's first byte arrives, reading
     /// fails.
     deadline: Option<BoxFuture<'static, ()>>,
+    usage: ConnectionUsage,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -86,7 +95,8 @@ impl Socket {
         deadline: Option<BoxFuture<'static, ()>>,
         permit: OwnedSemaphorePermit,
     ) -> Socket {
-        Socket { stream, deadline, _permit: permit }
+        let usage = ConnectionUsage { opened_at: Instant::now(), calls: Arc::default() };
+        Socket { stream, deadline, usage, _permit: permit }
     }
 }
 
@@ -97,35 +107,52 @@ impl fmt::Debug for Socket {
 }
 
 impl ConnectionUsage {
-    /// Counts a call. Returns whether it should be the connection's last.
+    /// Counts a call that has got its response. Returns whether it should be the connection's last.
     pub(crate) fn count_call(&self) -> bool {
-        let (calls, last_at) = &mut *self.calls.lock();
-        *calls += 1;
-        *last_at = Instant::now();
+        let now = Instant::now();
+        let mut calls = self.calls.lock();
+        calls.count += 1;
+        calls.idle_since = Some(now);
         RETIREMENT_THRESHOLDS.iter().any(|(calls_min, age_min)| {
-            *calls >= *calls_min && *last_at >= self.opened_at + *age_min
+            calls.count >= *calls_min && now >= self.opened_at + *age_min
         })
     }
 
-    /// Whether the connection has had at most one call.
-    pub(crate) fn is_new(&self) -> bool {
-        self.calls.lock().0 <= 1
+    /// Returns a future that ends with `true` when the connection has been idle for this long, and
+    /// with `false` if it finds a call in progress. Returns `None` while an earlier one is pending,
+    /// so that a busy connection does not cost a timer for each call.
+    pub(crate) fn stays_idle_for(
+        &self,
+        time: Duration,
+    ) -> Option<impl Future<Output = bool> + use<>> {
+        if std::mem::replace(&mut self.calls.lock().is_watched, true) {
+            return None;
+        }
+        let calls = self.calls.clone();
+        Some(async move {
+            loop {
+                let due = {
+                    let mut calls = calls.lock();
+                    calls.is_watched = calls.idle_since.is_some();
+                    let Some(idle_since) = calls.idle_since else { return false };
+                    idle_since + time
+                };
+                if Instant::now() >= due {
+                    return true;
+                }
+                tokio::time::sleep_until(due.into()).await;
+            }
+        })
     }
 
-    /// Waits until the connection has had no response for this long.
-    pub(crate) async fn idle_for(&self, time: Duration) {
-        let due = || self.calls.lock().1 + time;
-        while Instant::now() < due() {
-            tokio::time::sleep_until(due().into()).await;
-        }
+    fn on_write(&self) {
+        self.calls.lock().idle_since = None;
     }
 }
 
 impl Connection for Socket {
     fn connected(&self) -> Connected {
-        let opened_at = Instant::now();
-        Connected::new()
-            .extra(ConnectionUsage { opened_at, calls: Arc::new(Mutex::new((0, opened_at))) })
+        Connected::new().extra(self.usage.clone())
     }
 }
 
@@ -157,6 +184,7 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.usage.on_write();
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -165,6 +193,7 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.usage.on_write();
         Pin::new(&mut self.stream).poll_write_vectored(context, slices)
     }
 
