@@ -176,7 +176,7 @@ async fn invalid_requests_are_rejected_and_reach_no_client() {
         "/dev",
         "/dev/@connections",
         "/dev/@connections/",
-        &format!("//@connections/{id}"),
+        &format!("///@connections/{id}"),
         &format!("/%64ev%2F/@connections/{id}"),
         &format!("/dev/%2540connections/{id}"),
         &format!("/unknown/@connections/{id}"),

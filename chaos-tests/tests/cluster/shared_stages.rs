@@ -46,6 +46,33 @@ async fn the_connection_selects_the_api_at_a_shared_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_connection_selects_the_stage_if_the_path_has_none() {
+    let cluster = start(3).await;
+    let at = ManagementClient::new(cluster.node(1).at("edge"));
+    for token in ["chat", "all"] {
+        let mut client = connect(&cluster, "/chat/prod").await;
+        let path = format!("/@connections/{}", client.id().await);
+        assert_eq!(at.post(&path, b"stranger").await.status, 403);
+        assert_eq!(at.clone().with_token("orders").post(&path, b"other team").await.status, 410);
+        let caller = at.clone().with_token(token);
+        let other_host = caller.clone().as_host("solo.execute-api.eu-west-1.amazonaws.com");
+        assert_ne!(other_host.post(&path, b"other host").await.status, 200);
+        assert_eq!(caller.post("/@groups/room", b"no stage").await.status, 404);
+
+        assert_eq!(caller.post(&path, b"hello").await.status, 200);
+        assert_eq!(client.text().await, "hello");
+        assert_eq!(caller.get(&path).await.status, 200);
+        assert_eq!(caller.delete(&path).await.status, 204);
+        assert_eq!(client.closed().await.0, 1000);
+    }
+    eventually("the calls in the stage's access log", || async {
+        let log = std::fs::read_to_string(cluster.folder().join("chat.log")).ok()?;
+        (log.matches("200 POST /@connections").count() == 2).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_shared_name_reaches_only_the_apis_that_have_it() {
     let cluster = start(1).await;
     let at = ManagementClient::new(cluster.node(0).at("api"));

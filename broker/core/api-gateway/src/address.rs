@@ -218,6 +218,21 @@ impl Addresses {
         if targets.is_empty() { self.mapped_locally(host, path) } else { targets }
     }
 
+    /// Returns all stages that a host leads to, by any path.
+    pub fn stages_at(&self, host: &str) -> Vec<Target> {
+        let host = &*canonical(host);
+        if let Some(mappings) = self.mappings_of(host) {
+            return mappings.values().cloned().collect();
+        }
+        let only_api = host.strip_suffix(&*self.execute_api_suffix);
+        self.execute_api_stages()
+            .filter(|(api, _)| only_api.is_none_or(|only| api.eq_ignore_ascii_case(only)))
+            .flat_map(|(api, stages)| {
+                stages.iter().map(|stage| Target { api: api.clone(), stage: stage.clone() })
+            })
+            .collect()
+    }
+
     /// Describes where a client of `host` finds a stage: a path at this host, or else another host
     /// with a path. Returns `None` if the stage has no address.
     pub fn address_of(&self, target: &Target, host: &str) -> Option<String> {

@@ -180,7 +180,7 @@ async fn a_post_to_a_wrong_path_is_explained_counted_and_listed() {
     let teams =
         Teams::start(1, "", &[("a.yaml", &prod("shop", "sale")), ("b.yaml", &prod("chat", "hi"))])
             .await;
-    let prefixes = ["/prod/prod", "", "/chat/prod/@connections", "/shop/prd"];
+    let prefixes = ["/prod/prod", "/chat", "/chat/prod/@connections", "/shop/prd"];
     for listener in ["edge", "api"] {
         let stranger = ManagementClient::new(teams.cluster.node(0).at(listener));
         for prefix in prefixes {

@@ -39,6 +39,21 @@ impl<'a> BackendAddress<'a> {
         BackendAddress { engine, known, host, path, candidates }
     }
 
+    /// Lets an address without a path mean each stage at its host for which the caller has a
+    /// permission. That is only right for a call whose connection ID selects the stage.
+    ///
+    /// Functions for API Gateway leave out the stage at every host except Amazon's own.
+    pub(super) fn widen_if_empty(&mut self, caller: &Caller) {
+        if self.is_empty() && self.candidates.is_empty() {
+            self.candidates = self.known.stages.addresses.stages_at(self.host);
+            self.candidates.retain(|target| has_any_permission(caller, &target.api, &target.stage));
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.path == "/"
+    }
+
     /// Returns the candidates that this node serves.
     pub(super) fn served(&self) -> impl Iterator<Item = &Arc<Stage>> {
         self.candidates

@@ -145,7 +145,7 @@ impl ManagementApi {
         let id: Result<ConnectionId, _> = target.id.parse();
         let host = request_host(&head).to_owned();
         let prefix = target.prefix.clone();
-        let address = BackendAddress::resolve(&self.engine, &host, &prefix);
+        let mut address = BackendAddress::resolve(&self.engine, &host, &prefix);
         let stage = address.unique_stage();
 
         // Rejected calls are logged, too. The response does not reveal whether the stage exists.
@@ -174,6 +174,7 @@ impl ManagementApi {
 
         let request = HttpRequest { head: &head, body, trace: span.context() };
         if is_connection {
+            address.widen_if_empty(&caller);
             let records = CallRecords { logged_call, post: post.as_mut() };
             let outcome =
                 self.act_on_connection(&address, &target, &caller, request, records).await;
@@ -395,8 +396,8 @@ impl ManagementApi {
             Err(fault) => Err(ApiError::from(fault).into()),
         };
 
-        // With a shared address, `respond` could not choose the stage for the access log.
-        if address.is_shared() {
+        // With such an address, `respond` could not choose the stage for the access log.
+        if address.is_shared() || address.is_empty() {
             let stage = stage.or_else(|| self.stage_for_log(&permitted_stages, id));
             *logged_call = stage.and_then(|stage| LoggedCall::new(stage, id, head));
         }
@@ -421,7 +422,7 @@ impl ManagementApi {
     }
 
     /// Returns the stage whose access log gets a call for the connection `id`. Among several
-    /// `stages`, it is that of the connection's API.
+    /// `stages`, it is the connection's own, or else one of its API.
     fn stage_for_log<'s>(
         &self,
         stages: &[&'s Arc<Stage>],
@@ -430,8 +431,9 @@ impl ManagementApi {
         if let [only] = stages {
             return Some(*only);
         }
-        let api = self.engine.calls.stage_of(id)?.api;
-        stages.iter().copied().find(|stage| stage.identity.api_id == api)
+        let actual = self.engine.calls.stage_of(id)?;
+        let of_api = stages.iter().copied().filter(|stage| stage.identity.api_id == actual.api);
+        of_api.max_by_key(|stage| stage.identity.name == actual.stage)
     }
 
     /// Returns the anonymous caller, if both the API and this listener need no credential.

@@ -125,6 +125,21 @@ fn local_mappings_apply_only_to_paths_that_mean_nothing_else_at_a_local_host() {
 }
 
 #[test]
+fn a_host_leads_only_to_the_stages_that_it_serves() {
+    for (host, expected) in [
+        ("10.0.0.1:8080", &["chat/dev", "chat/prod", "news/prod"][..]),
+        ("NEWS.execute-api.eu-west-1.amazonaws.com", &["news/prod"]),
+        ("closed.execute-api.eu-west-1.amazonaws.com", &[]),
+        ("a.example.org", &["news/prod"]),
+        ("ws.example.com", &["closed/only", "chat/dev", "chat/prod"]),
+    ] {
+        let targets = addresses().stages_at(host);
+        let names: Vec<_> = targets.iter().map(|to| format!("{}/{}", to.api, to.stage)).collect();
+        assert_eq!(names, expected, "{host}");
+    }
+}
+
+#[test]
 fn only_local_and_configured_hosts_are_own_hosts() {
     for own in [
         "localhost",

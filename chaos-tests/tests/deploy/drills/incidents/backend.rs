@@ -92,8 +92,8 @@ impl Backend {
             Some(Incident::PostsAreSignedWrongly) => {
                 client_with("not the secret").post(&path, b"news").await;
             }
-            Some(Incident::PostsOmitStage) => {
-                client_with(SECRET).post(&format!("/@connections/{id}"), b"news").await;
+            Some(Incident::PostsRepeatStage) => {
+                client_with(SECRET).post(&format!("/prod/prod/@connections/{id}"), b"news").await;
             }
             Some(Incident::PostsHaveAnotherStagesToken) => {
                 let method = "/posthorn.v1.ConnectionService/PostToConnection";

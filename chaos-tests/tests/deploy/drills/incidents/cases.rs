@@ -43,8 +43,8 @@ pub enum Incident {
     BackendFallsSilent,
     /// The backend cannot reach the nodes, and its handler hangs while it tries.
     BackendCannotReachNodes,
-    /// An update of the backend's SDK leaves the stage out of the URL of posts.
-    PostsOmitStage,
+    /// An update of the backend's SDK repeats the stage in the URL of posts.
+    PostsRepeatStage,
     /// The response to `$connect` no longer selects the subprotocol that the app offers.
     SubprotocolIsNotSelected,
 
@@ -93,7 +93,7 @@ pub const OUTAGES: [(Incident, &[&str]); 24] = [
     (Incident::FunctionCrashes, &["function error", "ImportModuleError"]),
     (Incident::BackendFallsSilent, &["no posts or publishes", "the backend still sends"]),
     (Incident::BackendCannotReachNodes, &["timed out"]),
-    (Incident::PostsOmitStage, &["@connections"]),
+    (Incident::PostsRepeatStage, &["@connections"]),
     (Incident::SubprotocolIsNotSelected, &["warning", "subprotocol"]),
     (Incident::ThrottleBecomesZero, &["throttled"]),
     (Incident::FunctionMayOnlyConnect, &["status 403"]),
