@@ -338,6 +338,44 @@ async fn spans_are_dropped_and_counted_if_the_collector_is_away() {
     cluster.await_log(0, "cannot send spans to the collector").await;
 }
 
+/// The collector rejects each span of the kind `SERVER` that has this service name.
+#[tokio::test(flavor = "multi_thread")]
+async fn spans_that_the_collector_rejects_in_a_successful_response_count_as_dropped() {
+    for protocol in ["grpc", "http"] {
+        let mut observer = Observer::start().await;
+        let more = format!("protocol: {protocol}, sample_ratio: 1, service_name: over-quota");
+        let apis = backend_api(&format!("{}/events", observer.at("http")));
+        let settings = settings(observer.at(protocol), &more);
+        let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
+        let _client = cluster.client(0).await;
+
+        let handshake = observer.named("GET /dev", &json!({ "span": "" })).await;
+        let connect = observer.named("$connect", &handshake).await;
+        let call = observer.named("POST", &connect).await;
+        let is_rejected = [handshake, connect, call].map(|span| span["kind"] == "SPAN_KIND_SERVER");
+        assert_eq!(is_rejected, [true, false, false]);
+        let dropped = r#"posthorn_spans_dropped_total{cause="not_exported"}"#;
+        cluster.await_metric(0, dropped, 1.0).await;
+        cluster.await_metric(0, "posthorn_spans_exported_total", 2.0).await;
+        cluster.await_log(0, "quota exceeded").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_collector_gets_headers_that_are_not_ascii_and_a_setting_replaces_a_variable() {
+    let collector = Server::start(|_: &Request| Reply::new(200, "", "")).await;
+    let more = "protocol: http, sample_ratio: 1, headers: { x-team: { value_env: TEAM } }";
+    let cluster = Cluster::of(1)
+        .settings(settings(&collector.url(), more))
+        .variable("TEAM", "café")
+        .variable("OTEL_EXPORTER_OTLP_HEADERS", "x-team=other, x-owner=Zo%C3%AB")
+        .start()
+        .await;
+    let _client = cluster.client(0).await;
+    let request = collector.request().await;
+    assert_eq!((request.header("x-team"), request.header("x-owner")), (Some("café"), Some("Zoë")));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn spans_have_no_text_that_is_mapped_into_a_backends_url() {
     let collector = Server::start(|_: &Request| Reply::new(200, "", "")).await;

@@ -106,8 +106,14 @@ impl RawTracing {
             return Err(Fault::new("tracing.sample_ratio", "must be from 0 to 1"));
         }
 
-        let headers = self.headers.iter().map(|(name, header)| header.validate(name, secrets));
-        let headers = headers.collect::<Result<_, _>>()?;
+        let mut headers = HeaderMap::new();
+        for (name, value) in variables.headers().flatten() {
+            headers.insert(name, value);
+        }
+        for (name, header) in &self.headers {
+            let (name, value) = header.validate(name, secrets)?;
+            headers.insert(name, value);
+        }
         let collector = match &self.endpoint {
             Some(endpoint) => {
                 let has_path = false;
@@ -152,8 +158,9 @@ impl RawTracing {
 
         let is_none_of =
             |name: &str, known: &[&str]| !known.iter().any(|value| variables.is(name, value));
-        let [endpoint, protocol, compression] =
-            ["ENDPOINT", "PROTOCOL", "COMPRESSION"].map(|name| variables.exporter_name(name));
+        let [endpoint, protocol, compression, headers] =
+            ["ENDPOINT", "PROTOCOL", "COMPRESSION", "HEADERS"]
+                .map(|name| variables.exporter_name(name));
         for (name, is_unusable, rule) in [
             (
                 &*endpoint,
@@ -169,6 +176,11 @@ impl RawTracing {
                 &*compression,
                 is_none_of(&compression, &["none"]),
                 "the node does not compress traces",
+            ),
+            (
+                &*headers,
+                variables.headers().any(|header| header.is_none()),
+                "the node skips an invalid header: write NAME=VALUE, with commas between headers",
             ),
             (
                 "TRACES_EXPORTER",
@@ -276,6 +288,17 @@ impl<'e> OtelVariables<'e> {
         }
     }
 
+    /// Returns the headers for the collector, with `None` for each that is invalid.
+    fn headers(&self) -> impl Iterator<Item = Option<(HeaderName, HeaderValue)>> {
+        self.exporter_value("HEADERS").unwrap_or_default().split_terminator(',').map(|pair| {
+            let (name, value) = pair.split_once('=')?;
+            let value: Vec<u8> = percent_decode_str(value.trim()).collect();
+            let mut value = HeaderValue::from_bytes(&value).ok()?;
+            value.set_sensitive(true);
+            Some((name.trim().parse().ok()?, value))
+        })
+    }
+
     fn attributes(&self) -> BTreeMap<String, String> {
         let decode = |part: &str| percent_decode_str(part.trim()).decode_utf8_lossy().into_owned();
         self.get("RESOURCE_ATTRIBUTES")
@@ -307,7 +330,7 @@ impl RawHeader {
             }
         };
 
-        let mut header_value = HeaderValue::from_str(&value).map_err(|_| {
+        let mut header_value = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| {
             Fault::new(&*place, "the value has characters that are not allowed in a header")
         })?;
         header_value.set_sensitive(true);

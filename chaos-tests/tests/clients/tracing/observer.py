@@ -49,7 +49,12 @@ def receive(request, protocol):
                 attributes=plain(span.attributes),
                 resource=resource,
             )
-    return messages.ExportTraceServiceResponse()
+    response = messages.ExportTraceServiceResponse()
+    if resource["service.name"] == "over-quota":
+        spans = (span for group in request.resource_spans for scope in group.scope_spans for span in scope.spans)
+        response.partial_success.rejected_spans = sum(span.kind == Span.SPAN_KIND_SERVER for span in spans)
+        response.partial_success.error_message = "quota exceeded"
+    return response
 
 
 class Collector(services.TraceServiceServicer):

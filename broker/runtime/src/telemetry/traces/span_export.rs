@@ -3,15 +3,17 @@
 //! Requests never wait for the collector: spans that do not fit into the queue are dropped and
 //! counted.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Uri;
+use bytes::Bytes;
+use hyper::{HeaderMap, Request, Response, Uri};
 use hyper_rustls::HttpsConnectorBuilder;
 use metrics::Counter;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_http::hyper::HyperClient;
-use opentelemetry_otlp::tonic_types::metadata::MetadataMap;
+use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{
     Protocol, SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _,
 };
@@ -20,13 +22,19 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{
     Sampler, SdkTracerProvider, Span, SpanData, SpanExporter as _, SpanProcessor,
 };
+use parking_lot::Mutex;
+use posthorn_api_gateway::failures::excerpt;
 use posthorn_config::node::traces::{TraceProtocol, TracingSettings};
 use posthorn_types::ids::{ClusterName, NodeId};
 use rustls::RootCertStore;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{ClientTlsConfig, Endpoint};
-use tracing::{info, warn};
+use tracing::field::{Field, Visit};
+use tracing::instrument::WithSubscriber as _;
+use tracing::{Dispatch, Event, Level, Subscriber, info, warn};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::{self, Layer, SubscriberExt as _};
 
 use crate::telemetry::registry::metric_registry::{ByLabel, Registry, label};
 use crate::telemetry::traces::spans;
@@ -64,9 +72,28 @@ pub struct SpanSender {
     exporter: SpanExporter,
     endpoint: Uri,
     metrics: SpanMetrics,
-    /// True after an error was logged, until the collector accepts spans.
+    /// Receives the exporter's log, and writes to `rejected`.
+    exporter_log: Dispatch,
+    rejected: Arc<Mutex<RejectedSpans>>,
+    /// True after an error was logged, until the collector accepts a whole batch.
     is_failing: bool,
 }
+
+/// The spans of a batch that the collector has not accepted.
+#[derive(Default)]
+struct RejectedSpans {
+    count: u64,
+    error: String,
+}
+
+/// Reads OTLP's *partial success*: a successful response that rejects some spans. The exporter
+/// returns `Ok` for it, and reports it only in its log.
+struct PartialSuccessLayer(Arc<Mutex<RejectedSpans>>);
+
+/// Adds headers to the requests of an HTTP client. The exporter itself would drop those whose
+/// values are not ASCII.
+#[derive(Debug)]
+struct WithHeaders<C>(C, HeaderMap);
 
 /// Why the export of spans cannot be set up.
 #[derive(Debug, thiserror::Error)]
@@ -116,8 +143,19 @@ impl SpanSender {
             .build();
         spans::install(provider.tracer("posthorn"), settings.follow_clients);
 
-        let endpoint = settings.endpoint.clone();
-        Ok(SpanSender { spans, exporter, endpoint, metrics, is_failing: false })
+        let rejected = Arc::default();
+        let exporter_log = tracing_subscriber::registry()
+            .with(PartialSuccessLayer(Arc::clone(&rejected)))
+            .with(Targets::new().with_target("opentelemetry", Level::WARN));
+        Ok(SpanSender {
+            spans,
+            exporter,
+            endpoint: settings.endpoint.clone(),
+            metrics,
+            exporter_log: Dispatch::new(exporter_log),
+            rejected,
+            is_failing: false,
+        })
     }
 
     /// Sends spans until `stop` is cancelled, and then those that are left. That takes at most
@@ -167,23 +205,22 @@ impl SpanSender {
     /// Sends one batch, and counts its spans. Logs only the first of consecutive failures.
     async fn export(&mut self, batch: Vec<SpanData>) {
         let count = batch.len() as u64;
+        let sent = self.exporter.export(batch).with_subscriber(self.exporter_log.clone()).await;
+        let RejectedSpans { count: dropped, error } = match sent {
+            Ok(()) => std::mem::take(&mut *self.rejected.lock()),
+            Err(error) => RejectedSpans { count, error: error.to_string() },
+        };
+        let dropped = dropped.min(count);
+        self.metrics.exported.increment(count - dropped);
+        self.metrics.dropped.at(SpanDropped::NotExported).increment(dropped);
+
         let endpoint = &self.endpoint;
-        match self.exporter.export(batch).await {
-            Ok(()) => {
-                if self.is_failing {
-                    info!(%endpoint, "the collector accepts spans again");
-                }
-                self.is_failing = false;
-                self.metrics.exported.increment(count);
-            }
-            Err(error) => {
-                if !self.is_failing {
-                    warn!(%endpoint, %error, "cannot send spans to the collector; dropping them");
-                }
-                self.is_failing = true;
-                self.metrics.dropped.at(SpanDropped::NotExported).increment(count);
-            }
+        if dropped > 0 && !self.is_failing {
+            warn!(%endpoint, error, "cannot send spans to the collector; dropping them");
+        } else if dropped == 0 && self.is_failing {
+            info!(%endpoint, "the collector accepts spans again");
         }
+        self.is_failing = dropped > 0;
     }
 }
 
@@ -215,36 +252,67 @@ fn build_exporter(
                 .timeout(EXPORT_TIMEOUT)
                 .tls_config_with_verifier(ClientTlsConfig::new(), tls)
                 .map_err(|error| failed(&error))?;
+            let headers = settings.headers.clone();
             SpanExporter::builder()
                 .with_tonic()
                 .with_protocol(Protocol::Grpc)
                 .with_channel(endpoint.connect_lazy())
-                .with_metadata(MetadataMap::from_headers(settings.headers.clone()))
+                .with_interceptor(move |mut request: tonic::Request<()>| {
+                    request.metadata_mut().as_mut().extend(headers.clone());
+                    Ok(request)
+                })
                 .with_timeout(EXPORT_TIMEOUT)
                 .build()
         }
         TraceProtocol::Http => {
             let https =
                 HttpsConnectorBuilder::new().with_tls_config(tls.client_config()).https_or_http();
-            let headers = settings.headers.iter().filter_map(|(name, value)| {
-                Some((name.to_string(), value.to_str().ok()?.to_owned()))
-            });
             let authorization = None;
+            let client =
+                HyperClient::new(https.enable_http1().build(), EXPORT_TIMEOUT, authorization);
             SpanExporter::builder()
                 .with_http()
-                .with_http_client(HyperClient::new(
-                    https.enable_http1().build(),
-                    EXPORT_TIMEOUT,
-                    authorization,
-                ))
+                .with_http_client(WithHeaders(client, settings.headers.clone()))
                 .with_endpoint(settings.endpoint.to_string())
                 .with_protocol(Protocol::HttpBinary)
-                .with_headers(headers.collect())
                 .with_timeout(EXPORT_TIMEOUT)
                 .build()
         }
     };
     exporter.map_err(|error| failed(&error))
+}
+
+#[tonic::async_trait]
+impl<C: HttpClient> HttpClient for WithHeaders<C> {
+    async fn send_bytes(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        let WithHeaders(client, headers) = self;
+        request.headers_mut().extend(headers.clone());
+        client.send_bytes(request).await
+    }
+}
+
+impl<S: Subscriber> Layer<S> for PartialSuccessLayer {
+    fn on_event(&self, event: &Event<'_>, _: layer::Context<'_, S>) {
+        if event.metadata().name().ends_with(".PartialSuccess") {
+            event.record(&mut *self.0.lock());
+        }
+    }
+}
+
+impl Visit for RejectedSpans {
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        if field.name() == "rejected_spans" {
+            self.count = value.try_into().unwrap_or(0);
+        }
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        if field.name() == "error_message" {
+            self.error = excerpt(&format!("the collector rejects spans: {value}")).into();
+        }
+    }
+
+    fn record_debug(&mut self, _: &Field, _: &dyn std::fmt::Debug) {}
 }
 
 impl std::fmt::Debug for SpanQueue {
