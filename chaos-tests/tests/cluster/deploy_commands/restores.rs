@@ -123,6 +123,7 @@ async fn one_api_is_restored_alone_from_the_newest_export_that_has_it() {
     let mut cluster = start().await;
     let deployer = Deployer::at(&cluster, 0).await;
     deployer.deploy("chat", &saying("chat")).await;
+    deployer.deploy("news", &saying("zero")).await;
     succeed(&cluster, "bans block --api-id chat --stage prod --user eve").await;
     succeed(&cluster, "bans block --api-id news --stage prod --user ann").await;
     for word in ["one", "two"] {
@@ -608,7 +609,7 @@ async fn start() -> Cluster {
 }
 
 async fn start_with_hub_key() -> Cluster {
-    let principal = "  app: { permissions: ['*/*/*'], hub_keys: [{ key_file: hub.key }] }\n";
+    let principal = "  signer: { permissions: ['*/*/*'], hub_keys: [{ key_file: hub.key }] }\n";
     start_first_of(1, principal).await
 }
 
