@@ -56,14 +56,12 @@ use crate::reload::{
     save_definitions,
 };
 
-/// Maximum time for API calls and for background tasks to finish during shutdown.
-const API_GRACE: Duration = Duration::from_secs(5);
+/// Maximum time for background tasks to finish during shutdown. The API calls of a node that has
+/// failed get the same time.
+const TASK_GRACE: Duration = Duration::from_secs(5);
 /// Maximum time that the API listener waits while the node asks the others which API files to
 /// serve. It is limited because operators must also reach a node that cannot join.
 const API_DELAY_MAX: Duration = Duration::from_secs(10);
-/// Maximum time that a node keeps responding to the other nodes after it has left the cluster. It
-/// stops sooner if all of them know that it has left.
-const LINGER_MAX: Duration = Duration::from_secs(1);
 /// Maximum time for a fenced run's connections to end, in addition to the time that each may take
 /// to close.
 const FENCE_GRACE: Duration = Duration::from_secs(10);
@@ -107,6 +105,15 @@ struct Listeners {
     edge: TcpListener,
     api: TcpListener,
     admin: TcpListener,
+}
+
+/// The limits of a shutdown's last two waits. Each wait ends as soon as its work is done.
+struct LastWaits {
+    /// How long the API calls in progress may take.
+    calls_max: Duration,
+    /// How long the node responds to the other nodes after it has left the cluster, until they know
+    /// that. `None` if it does not wait for them.
+    linger_max: Option<Duration>,
 }
 
 /// Why a node does not start or cannot continue.
@@ -347,10 +354,12 @@ impl Node {
         }
 
         stop_serving.cancel();
-        wait_for_tasks(&api_calls, "API calls").await;
-        stop_consensus(&engine, &consensus, &fabric, failed.as_ref()).await;
+        let waits = LastWaits::new(&config, failed.as_ref());
+        wait_for_tasks(&api_calls, waits.calls_max, "API calls").await;
+        stop_consensus(&engine, &consensus, &fabric, waits.linger_max).await;
         stop_all.cancel();
-        wait_for_tasks(&background, "background tasks").await;
+        wait_for_tasks(&background, TASK_GRACE, "background tasks").await;
+        drain.warn_of_losses();
         fabric.close().await;
         engine.flush_access_logs().await;
         info!("stopped");
@@ -358,6 +367,22 @@ impl Node {
         match failed.or(low_disk.into_inner()) {
             Some(failure) => Err(failure.into()),
             None => Ok(()),
+        }
+    }
+}
+
+impl LastWaits {
+    fn new(config: &Config, failed: Option<&ConsensusFailure>) -> LastWaits {
+        match failed {
+            // A planned shutdown cuts no call short. Each call ends at its own deadline, and a node
+            // that is silent for longer than the timeout has failed.
+            None | Some(ConsensusFailure::Removed) => LastWaits {
+                calls_max: api::TIMEOUT_MAX + config.api.post_timeout_ms.0,
+                linger_max: Some(config.cluster.node_timeout_ms.0),
+            },
+            Some(ConsensusFailure::Store(_) | ConsensusFailure::Incompatible(_)) => {
+                LastWaits { calls_max: TASK_GRACE, linger_max: None }
+            }
         }
     }
 }
@@ -429,10 +454,10 @@ async fn stop_consensus(
     engine: &Engine,
     consensus: &Consensus,
     fabric: &Fabric,
-    failed: Option<&ConsensusFailure>,
+    linger_max: Option<Duration>,
 ) {
     if !engine.draining().ends_cluster() {
-        leave(consensus, fabric, failed).await;
+        leave(consensus, fabric, linger_max).await;
     }
     consensus.shut_down().await;
 }
@@ -535,19 +560,21 @@ fn spawn(
     tasks.spawn(async move { stop.run_until_cancelled(task).await });
 }
 
-/// Leaves the cluster. Unless the node has failed, waits a moment until the other nodes know.
-async fn leave(consensus: &Consensus, fabric: &Fabric, failed: Option<&ConsensusFailure>) {
+/// Leaves the cluster, and waits up to `linger_max` until the other nodes know.
+async fn leave(consensus: &Consensus, fabric: &Fabric, linger_max: Option<Duration>) {
     consensus.leave().await;
     // `given_up` returns once each other node has stopped sending to this one, or is gone.
-    if failed.is_none() && tokio::time::timeout(LINGER_MAX, fabric.given_up()).await.is_err() {
+    if let Some(linger_max) = linger_max
+        && tokio::time::timeout(linger_max, fabric.given_up()).await.is_err()
+    {
         warn!("some nodes may not know yet that this node has left");
     }
 }
 
-/// Waits for `tasks`, at most for [`API_GRACE`]. `what` names them in the log.
-async fn wait_for_tasks(tasks: &TaskTracker, what: &str) {
+/// Waits for `tasks`, at most for `time_max`. `what` names them in the log.
+async fn wait_for_tasks(tasks: &TaskTracker, time_max: Duration, what: &str) {
     tasks.close();
-    if tokio::time::timeout(API_GRACE, tasks.wait()).await.is_err() {
+    if tokio::time::timeout(time_max, tasks.wait()).await.is_err() {
         warn!(left = tasks.len(), "aborted {what} that did not finish in time");
     }
 }
@@ -652,6 +679,7 @@ fn fabric_settings(config: &Config, versions: ProtocolVersions) -> FabricSetting
         cell: config.cell_id(),
         keep_alive: fabric.keep_alive_ms.0,
         idle_timeout: fabric.idle_timeout_ms.0,
+        last_answers_silence_max: config.cluster.lease_ms.0,
         ..settings
     }
 }

@@ -56,6 +56,7 @@ pub use crate::checks::callers::remote::Remote;
 pub use crate::checks::callers::slot::IDLE_MIN;
 use crate::checks::checked::CallChecks;
 use crate::checks::descriptors::{HEALTH_SERVICE, SERVICES};
+pub use crate::checks::inputs::fields::TIMEOUT_MAX;
 use crate::checks::intake::Intake;
 use crate::console::ConsoleEndpoints;
 pub use crate::listeners::admin::Admin;

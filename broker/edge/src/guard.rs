@@ -45,8 +45,9 @@ pub(super) struct ConnectionGuard {
     is_released: bool,
     /// The number of messages that the task has queued on its socket, and not written completely.
     pub(super) unwritten_messages: u16,
-    /// Whether [`ConnectionGuard::report_discarded`] was called.
-    has_reported_discarded: bool,
+    /// Whether the connection's end has discarded accepted messages. `None` until
+    /// [`ConnectionGuard::report_discarded`] has found that out.
+    has_discarded: Option<bool>,
     /// Counts the client's messages, to notice a flood.
     flood_meter: FloodMeter,
 }
@@ -65,7 +66,7 @@ impl ConnectionGuard {
             is_open: false,
             is_released: false,
             unwritten_messages: 0,
-            has_reported_discarded: false,
+            has_discarded: None,
             flood_meter: FloodMeter::default(),
         }
     }
@@ -87,7 +88,7 @@ impl ConnectionGuard {
             is_open: true,
             is_released: false,
             unwritten_messages: 0,
-            has_reported_discarded: false,
+            has_discarded: None,
             flood_meter: FloodMeter::default(),
         }
     }
@@ -137,6 +138,16 @@ impl ConnectionGuard {
         self.handle.with(|session, out| session.suspend(Instant::now(), out));
     }
 
+    /// Suspends the session before a Close frame. In a drain, that waits for the client's
+    /// confirmations if callers need them.
+    pub(super) fn suspend_for_close(&self) {
+        let is_drain = matches!(self.machine.close_cause(), Some(CloseCause::Drained(_)));
+        let must_wait = is_drain && self.handle.with(|session, _| session.begin_departure());
+        if !must_wait {
+            self.suspend();
+        }
+    }
+
     /// Stops accepting messages for the client. Those accepted before are still sent.
     pub(super) fn shut(&self) {
         self.handle.with(|session, _| session.shut(self.machine.close_cause()));
@@ -145,13 +156,14 @@ impl ConnectionGuard {
     /// Stops accepting messages for the client, and reports those that it will never get. Call this
     /// before the session drops them. Only the first call has an effect.
     pub(super) fn report_discarded(&mut self, cause: Option<&CloseCause>) {
-        if std::mem::replace(&mut self.has_reported_discarded, true) {
+        if self.has_discarded.is_some() {
             return;
         }
         let count = self.handle.with(|session, _| {
             session.shut(None);
             session.count_discarded(cause, self.unwritten_messages.into())
         });
+        self.has_discarded = Some(count > 0);
         if count > 0 {
             self.engine.clients.on_discarded(&self.handle, count, cause);
         }
@@ -165,7 +177,7 @@ impl ConnectionGuard {
             && let Some(cause) = &disconnect
         {
             self.is_open = false;
-            self.engine.clients.on_closed(&self.handle, cause);
+            self.engine.clients.on_closed(&self.handle, cause, self.has_discarded == Some(true));
         }
         self.engine.clients.retire(&self.handle, disconnect);
     }
@@ -173,12 +185,13 @@ impl ConnectionGuard {
     /// Performs [`Action::Forget`]: drops this node's part of a connection that has moved to
     /// another node.
     pub(super) fn forget(&mut self) {
+        // The new owner has the client's messages.
+        let has_discarded = false;
+        self.has_discarded = Some(has_discarded);
         let was_open = std::mem::take(&mut self.is_open);
         if was_open {
-            self.engine.clients.on_closed(&self.handle, &CloseCause::Moved);
+            self.engine.clients.on_closed(&self.handle, &CloseCause::Moved, has_discarded);
         }
-        // The new owner has the client's messages.
-        self.has_reported_discarded = true;
         self.engine.clients.forget(&self.handle);
     }
 

@@ -409,16 +409,34 @@ impl<T: Transport> ConnectionTask<T> {
     }
 
     /// Passes a timeout to the state machine. If a close is about to give its client up, this first
-    /// reports the output that the client may still be reading from the kernel.
+    /// reports the reasons to go on: output that the client may still be reading from the kernel,
+    /// and callers that wait for the client.
     fn handle_timeout(&mut self, now: Instant) {
-        let machine = &mut self.guard.machine;
-        if machine.waits_for_reader(now)
-            && machine.poll_timeout().is_some_and(|due| due <= now)
-            && let Some(socket) = self.socket.tcp()
-        {
-            machine.on_kernel_backlog(now, tcp::unsent_bytes_max(socket));
+        let ConnectionGuard { machine, handle, .. } = &mut self.guard;
+        if machine.waits_for_reader(now) && machine.poll_timeout().is_some_and(|due| due <= now) {
+            if let Some(socket) = self.socket.tcp() {
+                machine.on_kernel_backlog(now, tcp::unsent_bytes_max(socket));
+            }
+            if handle.read(Session::has_waiting_callers) {
+                machine.on_waiting_callers(now);
+            }
         }
         self.guard.handle_timeout(now);
+        if !self.guard.machine.has_socket() {
+            self.discard_kernel_backlog();
+        }
+    }
+
+    /// Discards the output that the kernel has for a client that was given up. The kernel would
+    /// keep megabytes for minutes, outside of all the node's limits.
+    fn discard_kernel_backlog(&mut self) {
+        if let Some(socket) = self.socket.tcp()
+            && tcp::unsent_bytes_max(socket) > 0
+        {
+            tcp::reset_on_close(socket);
+            // The kernel cannot tell how many messages these bytes are.
+            self.guard.unwritten_messages = self.guard.unwritten_messages.max(1);
+        }
     }
 
     /// Counts a Ping or an unexpected Pong, and ends the connection if their rate exceeds the
@@ -489,7 +507,7 @@ impl<T: Transport> ConnectionTask<T> {
             Action::SendClose(frame) => {
                 // Keep further messages for a client that may resume. Otherwise accept no more.
                 if self.guard.machine.may_resume() {
-                    self.guard.suspend();
+                    self.guard.suspend_for_close();
                 } else {
                     self.guard.shut();
                 }

@@ -428,7 +428,7 @@ impl Fabric {
     }
 
     /// Returns once no peer has a lane to this node any more: each peer has either given up this
-    /// node ([`Fabric::give_up`]) or is gone. Until then, posts from peers are still handled.
+    /// node ([`Fabric::give_up`]) or is gone. Until then, the existing lanes are still served.
     pub async fn given_up(&self) {
         self.common.lanes_served.close();
         self.common.lanes_served.wait().await;

@@ -57,6 +57,9 @@ pub struct FabricSettings {
     /// a new *run* (lifetime in the cluster). Once the lane is forgotten, the new run is the only
     /// sign that the peer was away.
     pub lane_forgotten_after: Duration,
+    /// How long a peer that was given up may be silent before the frames that were sent to it fail.
+    /// Earlier silence counts too, so the frames for a crashed peer usually fail at once.
+    pub last_answers_silence_max: Duration,
     pub limits: FabricLimits,
     /// The setting `cluster.generation`. Peers with another number are rejected.
     pub generation: u32,
@@ -146,6 +149,7 @@ impl FabricSettings {
             unused_max: Duration::from_secs(10),
             dial_timeout: Duration::from_secs(2),
             lane_forgotten_after: Duration::from_secs(60),
+            last_answers_silence_max: Duration::from_secs(3),
             limits: FabricLimits::default(),
             generation: 0,
             cell: CellId::default(),

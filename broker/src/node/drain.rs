@@ -11,7 +11,7 @@
 //! A *call* is a request to a backend on behalf of a client: for one of its messages, or
 //! `$disconnect` at its end.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use posthorn_base::draining::DrainProgress;
@@ -19,6 +19,7 @@ use posthorn_cluster::drain::{Drain, DrainAction, DrainPace, RemainingWork, Shut
 use posthorn_config::Config;
 use posthorn_consensus::Consensus;
 use posthorn_engine::entry_points::Engine;
+use posthorn_engine::entry_points::clients::LostMessages;
 use posthorn_types::close::CloseCause;
 use posthorn_types::ids::ConnectionId;
 use tracing::{info, warn};
@@ -34,6 +35,8 @@ pub(super) struct DrainDriver<'a> {
     config: &'a Config,
     /// The cause with which connections are closed.
     cause: CloseCause,
+    /// The messages that the node had lost when its shutdown began.
+    lost_before: OnceLock<LostMessages>,
 }
 
 impl<'a> DrainDriver<'a> {
@@ -42,13 +45,14 @@ impl<'a> DrainDriver<'a> {
         engine: &'a Engine,
         consensus: &'a Consensus,
     ) -> DrainDriver<'a> {
-        let frame = config.drain.close_frame();
-        DrainDriver { engine, consensus, config, cause: CloseCause::Drained(Arc::new(frame)) }
+        let cause = CloseCause::Drained(Arc::new(config.drain.close_frame()));
+        DrainDriver { engine, consensus, config, cause, lost_before: OnceLock::new() }
     }
 
     /// Waits until a drain is requested, then returns once it is complete.
     pub(super) async fn run(&self) {
         self.engine.draining().begun().await;
+        self.lost_before.get_or_init(|| self.engine.clients.lost_messages());
         // The last two futures never finish. They avoid that this node is elected as Raft's leader,
         // and hand its leadership over once it closes connections.
         tokio::select! {
@@ -58,10 +62,11 @@ impl<'a> DrainDriver<'a> {
         }
     }
 
-    /// Closes all connections of a node that cannot continue. Those that do not close in time are
-    /// aborted.
+    /// Closes all connections of a node that cannot continue, and then ends the backends' streams.
+    /// Connections that do not close in time are aborted.
     pub(super) async fn close_all(&self) {
         let clients = &self.engine.clients;
+        self.lost_before.get_or_init(|| clients.lost_messages());
         clients.close_all_within(CLOSE_GRACE, &self.cause).await;
         clients.stop_calls();
         // A close with `Drained` waits for the client's calls. Close the remaining connections with
@@ -69,6 +74,26 @@ impl<'a> DrainDriver<'a> {
         let left = clients.close_all_within(CLOSE_GRACE / 2, &CloseCause::CutOff).await;
         if left > 0 {
             warn!(left, "clients did not close in time");
+        }
+
+        self.engine.draining().report(DrainProgress {
+            phase: ShutdownPhase::Leaving,
+            left: self.count_local_work(),
+            ends_by: Instant::now(),
+        });
+    }
+
+    /// Logs how many messages the shutdown has lost. Only the log outlasts the process, and it
+    /// omits most lines about single connections.
+    pub(super) fn warn_of_losses(&self) {
+        let clients = &self.engine.clients;
+        let before = self.lost_before.get().copied().unwrap_or_default();
+        let lost = clients.lost_messages();
+        // The messages of connections that are still open end with the process.
+        let discarded = lost.discarded - before.discarded + clients.unsent_messages();
+        let dropped = lost.dropped - before.dropped;
+        if discarded + dropped > 0 {
+            warn!(discarded, dropped, "the shutdown has lost messages");
         }
     }
 
@@ -134,30 +159,28 @@ impl<'a> DrainDriver<'a> {
     /// Continues to hand histories and standby copies over to other nodes, unless the whole cluster
     /// is stopping. Returns the work that remains.
     fn hand_over_and_count_work(&self) -> RemainingWork {
-        let may_call = self.consensus.may_act().is_some();
-        // These values stay for the handover if the whole cluster is stopping: nothing has to move,
-        // and the other nodes' capacity is no limit.
-        let mut left = RemainingWork {
-            connections: 0,
-            finishing: 0,
-            may_call,
-            unsettled: 0,
-            moving: 0,
-            capacity: usize::MAX,
-        };
-        if !self.engine.draining().ends_cluster() {
-            left.unsettled =
-                self.engine.hand_over_histories() + self.consensus.registrar().backlog();
-            left.moving = self.engine.hand_over_copies();
-            left.capacity = self.engine.room_at_successors();
+        if self.engine.draining().ends_cluster() {
+            return self.count_local_work();
         }
+        let unsettled = self.engine.hand_over_histories() + self.consensus.registrar().backlog();
+        let moving = self.engine.hand_over_copies();
+        let capacity = self.engine.room_at_successors();
+        let local = self.count_local_work();
+        RemainingWork { unsettled: unsettled + local.unsettled, moving, capacity, ..local }
+    }
 
+    /// Returns the work that remains if nothing has to move to other nodes.
+    fn count_local_work(&self) -> RemainingWork {
         // A connection is first open, then finishing its calls, and then calls `$disconnect`.
         // Counting in the same order ensures that one which moves on meanwhile is not missed.
-        left.connections = self.engine.connections();
-        left.finishing = self.engine.clients.finishing();
-        left.unsettled += self.engine.disconnects_under_way();
-        left
+        RemainingWork {
+            connections: self.engine.connections(),
+            finishing: self.engine.clients.finishing(),
+            unsettled: self.engine.disconnects_under_way(),
+            may_call: self.consensus.may_act().is_some(),
+            moving: 0,
+            capacity: usize::MAX,
+        }
     }
 
     /// Publishes the progress in the metrics and to operators.

@@ -29,6 +29,7 @@ mod dev;
 mod disasters;
 mod disconnects;
 mod disks;
+mod drain_outcomes;
 mod drain_under_load;
 mod drains;
 mod events;

@@ -17,10 +17,11 @@ use std::task::{Context, Poll};
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::from_fn_with_state;
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
+use futures_util::FutureExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
@@ -164,6 +165,10 @@ impl EdgeCalls {
     }
 
     async fn respond(&self, request: hyper::Request<Incoming>) -> Response {
+        // A socket that was kept alive can bring a call that the node would not wait for.
+        if self.engine.draining().leaving().now_or_never().is_some() {
+            return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")]).into_response();
+        }
         let request: Request = request.map(axum::body::Body::new);
         match self.router.clone().call(request).await {
             Ok(response) => without_needless_length(response),

@@ -267,17 +267,24 @@ impl HttpListener {
         }
 
         // Close gracefully when the listener stops or the connection is too old. That never cuts
-        // the connection.
+        // a call. But a listener that stops does not wait for a caller that ignores the close.
         let planned_close = async {
             self.stopping.run_until_cancelled(slot.wait_until_too_old(self.age_max)).await;
             closing.cancel();
-            std::future::pending().await
+            self.stopping.cancelled().await;
+            loop {
+                let had_calls = slot.has_calls();
+                sleep(CLOSE_TIMEOUT).await;
+                if !had_calls && !slot.has_calls() {
+                    break;
+                }
+            }
         };
         let cause = tokio::select! {
             () = slot.displacement.cancelled() => ConnectionRefused::Displaced,
             () = slot.wait_for_auth_timeout(UNAUTHENTICATED_MAX) => ConnectionRefused::Unauthenticated,
             never = slot.watch_idleness() => match never {},
-            never = planned_close => never,
+            () = planned_close => return,
         };
 
         closing.cancel();

@@ -18,8 +18,8 @@ const WINDOW_S_MIN: u64 = 30;
 /// Graceful shutdown, after SIGTERM or an operator's command. It takes at most the sum of
 /// `grace_s`, `window_s`, `edge.close_timeout_ms`, `disconnect_timeout_s` and ten seconds, unless
 /// it waits for other nodes that are slow to take its connections. Clients with unfinished calls
-/// or unread messages add up to three times `edge.finish_timeout_s`. So [give it enough
-/// time](upgrading.md#shutdown-of-a-node) in your service manager.
+/// or unread messages add up to three times `edge.finish_timeout_s`, and backends' calls up to 70
+/// seconds. So [give it enough time](upgrading.md#shutdown-of-a-node) in your service manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct DrainSettings {

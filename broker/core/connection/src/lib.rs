@@ -369,6 +369,23 @@ impl Connection {
         }
     }
 
+    /// Reports that callers wait until the client has got their messages. A planned close then goes
+    /// on waiting, or it would leave them without an outcome. Call this before
+    /// [`Connection::handle_timeout`], if the connection waits for its client to read.
+    pub fn on_waiting_callers(&mut self, now: Instant) {
+        if self.waits_for_reader(now)
+            && let ConnectionPhase::Closing(closing) = &mut self.state
+            && closing.cause.is_planned()
+        {
+            closing.restart_timeout(now, &self.limits);
+        }
+    }
+
+    /// Whether the connection is open or closing.
+    pub fn has_socket(&self) -> bool {
+        matches!(self.state, ConnectionPhase::Open(_) | ConnectionPhase::Closing(_))
+    }
+
     /// Whether the connection is closing, and goes on waiting if its client makes progress in
     /// reading. A client that may resume needs no such wait: it gets the rest on its next socket.
     pub fn waits_for_reader(&self, now: Instant) -> bool {

@@ -152,7 +152,7 @@ impl<R> Session<R> {
     /// Returns the Close frame to send, which is usually `frame`. Returns `None` until the
     /// connection's task has taken all accepted messages.
     pub fn close_frame(&self, frame: &Arc<CloseFrame>) -> Option<Arc<CloseFrame>> {
-        if !self.queues.outbox.is_empty() || self.is_catching_up() {
+        if !self.queues.outbox.is_empty() || self.is_catching_up() || self.delays_departure() {
             return None;
         }
         Some(match self.closing_state() {

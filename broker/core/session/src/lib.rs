@@ -26,7 +26,7 @@
 //!
 //! | part | its state | job |
 //! |---|---|---|
-//! | `lib`, `closing`, `moving`, `reading`, `swap` | [`Session`] | the calls, which join the parts |
+//! | `lib`, `closing`, `departure`, `moving`, `reading`, `swap` | [`Session`] | the calls, which join the parts |
 //! | `encodings` | | the frames of each kind of client |
 //! | `profile` | `Profile` | user, groups, tags and permissions |
 //! | `histories` | `Follows` | reads histories as fast as the client takes them |
@@ -38,6 +38,7 @@
 
 mod closing;
 pub mod copies;
+mod departure;
 pub mod effects;
 pub mod encodings;
 pub mod histories;
@@ -369,6 +370,7 @@ impl<R> Session<R> {
             }
         }
 
+        self.continue_move(now, out);
         // A closing connection may still owe the client messages of histories.
         self.continue_closing();
         // The task is already awake, so the messages that leave the waitlists need not wake it.

@@ -64,6 +64,12 @@ pub(crate) fn unsent_bytes_max(_tcp: &TcpStream) -> usize {
     0
 }
 
+/// Makes the kernel reset the connection when the socket is closed, instead of sending the rest.
+pub(crate) fn reset_on_close(tcp: &TcpStream) {
+    // This fails only if the connection has ended already.
+    let _ = tcp.set_zero_linger();
+}
+
 /// Whether the kernel reports that the socket is not writable.
 #[cfg(target_os = "linux")]
 fn is_blocked(tcp: &TcpStream) -> bool {

@@ -5,7 +5,7 @@
 //! passes `wait_to_call`. After `stop_calls`, that fails, and the message is dropped.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_api_gateway::outcome::message::MessageEnd;
@@ -22,6 +22,8 @@ pub struct DroppedMessages {
     /// Whether the node is about to exit, so that a call that began now could not finish.
     is_stopped: AtomicBool,
     stopped: Notify,
+    /// The number of messages that were reported.
+    total: AtomicU64,
 }
 
 /// Why a client's message reaches no backend.
@@ -39,7 +41,17 @@ pub enum DropCause {
 
 impl DroppedMessages {
     pub fn new(metrics: Arc<Metrics>) -> DroppedMessages {
-        DroppedMessages { metrics, is_stopped: AtomicBool::new(false), stopped: Notify::new() }
+        DroppedMessages {
+            metrics,
+            is_stopped: AtomicBool::new(false),
+            stopped: Notify::new(),
+            total: AtomicU64::new(0),
+        }
+    }
+
+    /// The number of messages that were dropped since the node started.
+    pub fn total(&self) -> u64 {
+        self.total.load(Ordering::Relaxed)
     }
 
     /// Drops all messages whose calls have not begun.
@@ -86,6 +98,7 @@ impl DroppedMessages {
         };
 
         self.metrics.integrations.messages_dropped.increment(1);
+        self.total.fetch_add(1, Ordering::Relaxed);
         if let Some(stage) = stage {
             stage.metrics.outcomes.on_message(info, MessageEnd::Dropped);
             stage.on_rejected(info, route, FailureReason::Dropped, error);

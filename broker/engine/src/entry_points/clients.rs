@@ -12,7 +12,7 @@
 //! Clients of *hubs*, which speak Web PubSub's protocols, are passed on to `WebPubSub`.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::failures::FailureReason;
@@ -61,12 +61,23 @@ pub struct Clients {
     pub(super) disconnects: Arc<DisconnectRetrier>,
     /// Connections that have ended, and whose last messages are in flight.
     pub(super) finishing: CountLimit,
+    /// The number of accepted messages that the ends of connections have discarded.
+    pub(super) discarded: AtomicU64,
     /// The recent traffic of connections that have ended.
     pub(crate) ended: EndedTraffic,
     /// Connections that this node has taken over.
     pub(super) taken_over: Mutex<mpsc::UnboundedReceiver<Arc<ConnectionHandle>>>,
     /// The limits for the size of clients' messages and frames, as a text for operators.
     pub(super) size_limits: String,
+}
+
+/// The numbers of messages that this node has lost since it started.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LostMessages {
+    /// Accepted messages that were not sent to their clients.
+    pub discarded: u64,
+    /// Messages of clients that have reached no backend.
+    pub dropped: u64,
 }
 
 impl Clients {
@@ -194,6 +205,18 @@ impl Clients {
         self.finishing.count() as usize
     }
 
+    pub fn lost_messages(&self) -> LostMessages {
+        let discarded = self.discarded.load(Ordering::Relaxed);
+        LostMessages { discarded, dropped: self.inbound.dropped.total() }
+    }
+
+    /// Counts the accepted messages that would be lost if the process ended now. This visits all
+    /// connections at once, so call it only when few are left.
+    pub fn unsent_messages(&self) -> u64 {
+        let count = |session: &Session<_>| session.count_discarded(Some(&CloseCause::Fenced), 0);
+        self.handles().map(|handle| handle.read(count) as u64).sum()
+    }
+
     /// Finishes a connection of this node that has ended. Calls `$disconnect` if a cause is given,
     /// and then removes the connection from the *directory*, the cluster's list of connections.
     pub fn retire(&self, handle: &Arc<ConnectionHandle>, disconnect: Option<CloseCause>) {
@@ -227,6 +250,7 @@ impl Clients {
         cause: Option<&CloseCause>,
     ) {
         self.metrics.edge.messages_discarded.increment(count as u64);
+        self.discarded.fetch_add(count as u64, Ordering::Relaxed);
         let cause = match cause {
             None | Some(CloseCause::ByClient(_) | CloseCause::Lost) => return,
             Some(cause) => cause,
@@ -252,13 +276,19 @@ impl Clients {
     }
 
     /// Counts the end of an open connection in the metrics, and lists it if it is a failure.
-    pub fn on_closed(&self, handle: &ConnectionHandle, cause: &CloseCause) {
+    /// `has_discarded` says that [`Clients::on_discarded`] was called for the connection.
+    pub fn on_closed(&self, handle: &ConnectionHandle, cause: &CloseCause, has_discarded: bool) {
+        let end = if has_discarded {
+            ConnectionEnd::with_discarded_messages(cause)
+        } else {
+            ConnectionEnd::from_cause(cause)
+        };
         handle.attachment.metrics.connections.decrement(1);
         self.metrics.edge.connections.decrement(1);
         self.metrics.edge.closed.at(cause.into()).increment(1);
-        handle.attachment.metrics.outcomes.on_end(&handle.info, cause);
+        handle.attachment.metrics.outcomes.on_end(&handle.info, cause, end);
 
-        if let ConnectionEnd::Failed(explanation) = ConnectionEnd::from_cause(cause)
+        if let ConnectionEnd::Failed(explanation) = end
             && let Some(stage) = self.stages.load().of(&handle.info)
         {
             // The reason of a hub's frame may quote the client, so only its code is listed.

@@ -178,6 +178,7 @@ impl Engine {
                 online: online.clone(),
                 disconnects: disconnects.clone(),
                 finishing: CountLimit::default(),
+                discarded: 0.into(),
                 ended: EndedTraffic::default(),
                 taken_over: taken_over.into(),
                 size_limits: clients::describe_size_limits(edge),

@@ -273,13 +273,22 @@ impl ReceiverTask {
             return;
         }
 
+        // A node that has left the cluster waits only for the lanes that it has, so it could close
+        // a new one before its answers. The guard comes first, so that the wait cannot miss it.
+        let lanes_served = &self.inbound_lanes.common.lanes_served;
+        let shutdown_guard = lanes_served.token();
+        let is_current_session = self.session != NO_SESSION && request.session == self.session;
+        if lanes_served.is_closed() && !is_current_session {
+            reject_stream(streams);
+            return;
+        }
+
         self.detach(CloseCode::Superseded);
         self.attempt = request.attempt;
         let limits = self.inbound_lanes.common.settings.limits.clone();
         self.answer_bytes_max = limits.answer_bytes_max.min(request.answer_bytes_max as usize);
 
         // The session cannot be resumed if the sender's acknowledgement (`seen`) is invalid.
-        let is_current_session = self.session != NO_SESSION && request.session == self.session;
         let received =
             if is_current_session && let Ok(received) = self.lane.on_attached(request.seen) {
                 received
@@ -303,7 +312,7 @@ impl ReceiverTask {
 
         let stream = LaneStream::new(send, recv, limits.frame_bytes_max);
         self.stream = Some(Box::new(stream));
-        self.shutdown_guard = Some(common.lanes_served.token());
+        self.shutdown_guard = Some(shutdown_guard);
     }
 
     /// Starts a new session. Returns the number of frames received in it, which is 0.

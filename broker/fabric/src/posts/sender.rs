@@ -50,10 +50,6 @@ const ATTACH_PAUSE: Duration = Duration::from_millis(50);
 /// through. QUIC's own probe does not help here, because each frame postpones it.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a peer that was given up may be silent before the frames that were sent to it fail.
-/// Earlier silence counts too, so the frames for a crashed peer usually fail at once.
-const LAST_ANSWERS_SILENCE_MAX: Duration = Duration::from_secs(1);
-
 /// A posted frame on its way to the lane.
 pub(super) struct PostedFrame {
     /// The peer's address, as the caller knows it.
@@ -447,7 +443,7 @@ impl LaneTask {
     fn expects_last_answers(&self) -> bool {
         matches!(self.attachment, Attachment::Attached { .. })
             && !self.lane.is_idle()
-            && self.silent_since.elapsed() < LAST_ANSWERS_SILENCE_MAX
+            && self.silent_since.elapsed() < self.common.settings.last_answers_silence_max
     }
 
     /// Moves on to a later incarnation of the peer, and fails all frames for earlier ones. This
@@ -472,8 +468,8 @@ impl LaneTask {
             Attachment::Detached { .. } | Attachment::Attaching { .. } => None,
             Attachment::Attached { .. } => None,
         };
-        let last_answers_until =
-            self.is_given_up().then(|| self.silent_since + LAST_ANSWERS_SILENCE_MAX);
+        let silence_max = self.common.settings.last_answers_silence_max;
+        let last_answers_until = self.is_given_up().then(|| self.silent_since + silence_max);
         let times = [deadline, attach_at, self.forget_at(), self.probe_at, last_answers_until];
         times.into_iter().flatten().min()
     }

@@ -119,6 +119,16 @@ async fn a_node_knows_when_all_its_peers_have_given_it_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_waits_for_no_peer_any_more_takes_no_post() {
+    let town = TestCluster::new();
+    let (one, leaving) = (town.start(1), town.start(2));
+    within(leaving.fabric.given_up()).await;
+    let timeout = Duration::from_millis(500);
+    let outcome = one.post_frame(&leaving.peer(), (1, 1), Bytes::from_static(b"late"), timeout);
+    assert_eq!(within(outcome).await.unwrap(), Err(PostError::NotSent));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dropped_reply_makes_the_outcome_unknown() {
     let town = TestCluster::new();
     let (one, two) = (town.start(1), town.start(2));

@@ -47,6 +47,13 @@ async fn client_with_backlog(cluster: &Cluster, backend: &mut Backend) -> (TcpSt
     (socket, id, accepted)
 }
 
+/// The series that counts the ends with an outcome.
+fn ends(outcome: &str) -> String {
+    format!(
+        r#"posthorn_api_outcomes_total{{api="dev",stage="dev",kind="end",outcome="{outcome}"}}"#
+    )
+}
+
 async fn delete(cluster: &Cluster, id: &str) {
     let api = ManagementClient::new(cluster.node(0).at("api"));
     assert_eq!(api.delete(&format!("/dev/@connections/{id}")).await.status, 204);
@@ -115,14 +122,50 @@ async fn a_close_counts_the_messages_that_a_stalled_client_misses() {
     };
     posthorn_chaos::eventually("the failure", is_listed).await;
 
-    let mut received = 0;
+    // The sent messages include the reply, and the one that was being written.
+    let sent = cluster.metric(0, "posthorn_messages_sent_total").await.unwrap();
+    assert_eq!(discarded, f64::from(accepted) - (sent - 2.0));
+    cluster.await_metric(0, &ends("failed"), 1.0).await;
+    assert_eq!(cluster.metric(0, &ends("served")).await, Some(0.0));
+
     while let Some((first, _)) = next_frame(&mut socket).await {
         assert_eq!(first, TEXT, "a Close frame would claim that the client has all messages");
-        received += 1;
     }
-    // The message that was being written counts, but may still have arrived.
-    let missed = f64::from(accepted - received);
-    assert!((missed..=missed + 1.0).contains(&discarded), "{discarded} counted, {missed} missed");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn the_kernel_keeps_nothing_for_a_client_that_the_node_has_given_up() {
+    let mut backend = Backend::start().await;
+    let cluster = backend.cluster("", ", close_timeout_ms: 50").await;
+    let (socket, id, _) = client_with_backlog(&cluster, &mut backend).await;
+    delete(&cluster, &id).await;
+    let error = posthorn_chaos::eventually("a reset", || async { socket.take_error().unwrap() });
+    assert_eq!(error.await.kind(), std::io::ErrorKind::ConnectionReset);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_logs_the_totals_of_its_lost_messages() {
+    let mut backend = Backend::start().await;
+    let mut cluster = backend.cluster("", ", close_timeout_ms: 500, finish_timeout_s: 1").await;
+    let (mut socket, _, accepted) = client_with_backlog(&cluster, &mut backend).await;
+    // The backend never responds to the first message, so the others wait.
+    for _ in 0..15 {
+        socket.write_all(&raw::frame(TEXT, say("").as_bytes())).await.unwrap();
+    }
+    let _call = backend.call().await;
+
+    cluster.stop(0).await;
+    let log = std::fs::read_to_string(cluster.config_path(0).with_extension("log")).unwrap();
+    let number = |text: &str, key: &str| -> u32 {
+        let line = log.lines().find(|line| line.contains(text)).expect(&log);
+        line.split(' ').find_map(|word| word.strip_prefix(key)).expect(line).parse().unwrap()
+    };
+    let discarded = number("the shutdown has lost messages", "discarded=");
+    assert!((1..=accepted).contains(&discarded), "{discarded} of {accepted}");
+    assert_eq!(discarded, number("discarded accepted messages", "count="));
+    // The log has a line for only ten of these.
+    assert_eq!(number("the shutdown has lost messages", "dropped="), 14, "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,7 +175,7 @@ async fn a_client_that_leaves_its_messages_behind_is_counted_but_not_listed() {
     let (socket, ..) = client_with_backlog(&cluster, &mut backend).await;
     drop(socket);
     cluster.await_value(0, DISCARDED, |count| count > 0.0).await;
-    cluster.await_metric(0, "posthorn_connections", 0.0).await;
+    cluster.await_metric(0, &ends("client"), 1.0).await;
     let failures = cluster.failures(0).await;
     assert!(failures.iter().all(|(reason, _)| *reason != FailureReason::Discarded), "{failures:?}");
 }

@@ -12,7 +12,7 @@ use crate::checks::grpc_status::BadRequest;
 
 pub(crate) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// Upper bound for deadlines set by callers.
-pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// Returns the deadline from the caller's `grpc-timeout`, or else `default` from now. It is at most
 /// [`TIMEOUT_MAX`] away.

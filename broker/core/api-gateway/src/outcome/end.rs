@@ -9,13 +9,27 @@ use crate::outcome::Outcome;
 pub enum ConnectionEnd {
     /// Either side has closed the connection normally, or the node has closed it as planned.
     Normal,
-    /// The client has gone or was inactive, or the application has closed with an error code.
+    /// The client has gone or was inactive, or the application has closed with an error code. Or
+    /// the client has left before it had all its messages.
     Abnormal,
+    /// The node has closed the connection, and has discarded accepted messages.
+    Incomplete,
     /// The node has closed the connection because of an error. The text is for operators.
     Failed(&'static str),
 }
 
 impl ConnectionEnd {
+    /// Returns the outcome of an end that has discarded accepted messages. It is never a success.
+    pub fn with_discarded_messages(cause: &CloseCause) -> ConnectionEnd {
+        let has_client_gone =
+            matches!(cause, CloseCause::ByClient(_) | CloseCause::Lost | CloseCause::Unresponsive);
+        match ConnectionEnd::from_cause(cause) {
+            failed @ ConnectionEnd::Failed(_) => failed,
+            _ if has_client_gone => ConnectionEnd::Abnormal,
+            _ => ConnectionEnd::Incomplete,
+        }
+    }
+
     pub fn from_cause(cause: &CloseCause) -> ConnectionEnd {
         use ConnectionEnd::{Abnormal, Failed, Normal};
         match cause {
@@ -67,7 +81,7 @@ impl ConnectionEnd {
         match self {
             ConnectionEnd::Normal => Outcome::Served,
             ConnectionEnd::Abnormal => Outcome::ClientsChoice,
-            ConnectionEnd::Failed(_) => Outcome::Failed,
+            ConnectionEnd::Incomplete | ConnectionEnd::Failed(_) => Outcome::Failed,
         }
     }
 }
@@ -75,4 +89,26 @@ impl ConnectionEnd {
 /// Whether a frame means "normal closure" (1000) or "going away" (1001).
 fn is_normal(frame: &CloseFrame) -> bool {
     matches!(frame.code, 1000 | 1001)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_end_that_discards_messages_is_never_served() {
+        let normal = || CloseFrame { code: 1000, reason: "".into() }.into();
+        for (cause, expected) in [
+            (CloseCause::ByBackend(normal()), Outcome::Failed),
+            (CloseCause::Drained(normal()), Outcome::Failed),
+            (CloseCause::Shed(normal()), Outcome::Failed),
+            (CloseCause::Lifetime, Outcome::Failed),
+            (CloseCause::TooSlow, Outcome::Failed),
+            (CloseCause::ByClient(Some(normal())), Outcome::ClientsChoice),
+            (CloseCause::Unresponsive, Outcome::ClientsChoice),
+        ] {
+            let outcome = ConnectionEnd::with_discarded_messages(&cause).outcome();
+            assert_eq!(outcome, expected, "{cause:?}");
+        }
+    }
 }

@@ -139,9 +139,10 @@ impl<H: Host> Commands<H> {
             Command::Post(post) => {
                 let now = self.host.now();
                 let outgoing = &Outgoing::for_one(post);
-                // The responder gets the outcome.
-                let _ = handle.with(|session, out| {
-                    handle.queue(session, out, now, outgoing, Some(responder))
+                handle.with(|session, out| match session.admit_post(post.progress) {
+                    // The responder gets the outcome.
+                    Ok(()) => _ = handle.queue(session, out, now, outgoing, Some(responder)),
+                    Err(error) => out.respond(responder, Err(error)),
                 });
             }
             Command::Get | Command::List { .. } if handle.is_over() => {

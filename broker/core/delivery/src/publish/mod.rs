@@ -78,7 +78,7 @@ use crate::peers::monitor::ExpectedResponse;
 use crate::peers::request::{Broadcast, BroadcastOutcome, PeerRequest, PeerResponse};
 use crate::publish::completion::Completion;
 use crate::publish::lost_responses::LostResponses;
-use crate::publish::receiver::{BroadcastReceiver, run_for};
+use crate::publish::receiver::{BroadcastReceiver, has_ended, run_for};
 use crate::settings::RETRY_PAUSE;
 use crate::standby::fail_over::{FailOver, PendingPublish, may_fail_over};
 use crate::tally::{TakeOnce, Tally};
@@ -368,7 +368,7 @@ impl<H: Host> Publisher<H> {
 
     /// Applies a request to the members that the standby `run` has taken over meanwhile.
     ///
-    /// If that run is evicted, its connections may continue elsewhere, so the outcome is unknown.
+    /// If that run has ended, its connections may continue elsewhere, so the round is incomplete.
     fn ask_again(
         self: &Arc<Self>,
         run: NodeRun,
@@ -380,7 +380,11 @@ impl<H: Host> Publisher<H> {
         let tally =
             Tally::new(Ok(Reached::default()), move |response: BroadcastOutcome| match response {
                 Ok(reached) if this.peers.is_current(run) => add_reached(outer_tally, reached),
-                _ => add_reached(outer_tally, Reached::unknown_node()),
+                Ok(reached) => {
+                    let round = Reached { is_incomplete: true, nodes_unknown: 0, ..reached };
+                    add_reached(outer_tally, round);
+                }
+                Err(_) => add_reached(outer_tally, Reached::unknown_node()),
             });
         let broadcast = Broadcast { request, publication: None, encoded: OnceLock::new() };
         // This request never waits for a synchronization, so its `barrier` is not used.
@@ -617,9 +621,9 @@ impl<H: Host> Publisher<H> {
                     broadcast,
                     Box::new(move |total| add_response(tally, run, total)),
                 );
-            } else if is_publish && lease.left == Some(run) {
-                // The run has deregistered, so its connections have ended.
-                tally.finish();
+            } else if has_ended(lease, run) {
+                // This is handled like the end of another node's run, below.
+                add_reached(tally, Reached { is_incomplete: !is_publish, ..Reached::default() });
             } else {
                 add_reached(tally, Reached::unknown_node());
             }

@@ -143,6 +143,10 @@ impl<H: Host> BroadcastReceiver<H> {
 
         if run_for(self.host.lease_status(), &broadcast.request) == Some(run) {
             self.apply(run, broadcast, then);
+        } else if !broadcast.request.is_publish() && has_ended(self.host.lease_status(), run) {
+            // The sender would take a rejection for a pause. It must instead repeat the request
+            // until it has learned where the run's members have gone.
+            then(Ok(Reached { is_incomplete: true, ..Reached::default() }));
         } else {
             // The run has ended, or may not act now.
             then(evicted::check_publisher(&*self.host, missable_id, Err(DeliverError::FENCED)));
@@ -371,6 +375,11 @@ impl<H: Host> SliceVisitor<H> for LargeSlice<'_, H> {
 /// paused, which means that its lease has expired. Otherwise its clients would miss the message.
 pub(super) fn run_for(lease: LeaseStatus, request: &AudienceRequest) -> Option<NodeRun> {
     if request.is_publish() { lease.run } else { lease.may_act() }
+}
+
+/// Whether a run of this node has certainly ended: it has left the cluster, or has a successor.
+pub(super) fn has_ended(lease: LeaseStatus, run: NodeRun) -> bool {
+    lease.left == Some(run) || lease.run.is_some_and(|later| run.incarnation < later.incarnation)
 }
 
 #[cfg(test)]

@@ -192,3 +192,17 @@ fn a_count_is_complete_although_a_run_that_has_left_rejects_it() {
     node.host.pass_ms(100);
     assert_eq!(results.take(), [Ok(0)]);
 }
+
+#[test]
+fn a_count_for_a_run_that_has_ended_must_be_repeated() {
+    let node = node(&[HERE]);
+    let results = Results::new();
+    let request = AudienceRequest::new(group("room"), Command::Get);
+    let broadcast = Broadcast { request, publication: None, encoded: OnceLock::new() };
+    let earlier = NodeRun { incarnation: 0, ..HERE };
+    node.receiver.on_request(earlier, &broadcast, results.push());
+    node.host.is_paused.store(true, Ordering::SeqCst);
+    node.receiver.on_request(HERE, &broadcast, results.push());
+    let incomplete = Reached { is_incomplete: true, ..Reached::default() };
+    assert_eq!(results.take(), [Ok(incomplete), Err(DeliverError::FENCED)]);
+}

@@ -197,8 +197,11 @@ impl<R> Queues<R> {
                 owner.respond_after_replication(&mut self.outbox, (progress, caller), out);
             }
             _ if progress == Progress::Accepted => out.respond(caller, Ok(())),
-            // The message is kept, but not on its way to a socket. It may expire, or be lost with
-            // this node.
+            // The client gets the message when it resumes, or has got it since.
+            (Queued::Kept, SessionRole::Owner(owner)) => {
+                owner.respond_after_replication(&mut self.outbox, (progress, caller), out);
+            }
+            // The message is kept, but not on its way to a socket.
             _ => out.respond(caller, Err(DeliverError::Unknown)),
         }
     }
@@ -294,6 +297,8 @@ impl<R> Queues<R> {
             self.role = SessionRole::Simple;
             return;
         };
+        let early_callers = owner.early_callers.drain(..).map(|(_, caller)| caller);
+        out.respond_to_all(early_callers, Err(DeliverError::Unknown));
         let mut replication = owner.replication.take();
         if let Some(replication) = &mut replication {
             // Fail the responses that were held back for the standby, and drop other held effects.

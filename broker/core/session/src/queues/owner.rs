@@ -21,7 +21,7 @@ use posthorn_types::ids::NodeId;
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::publication::ReceivedPublications;
 use posthorn_types::message::websocket::Message;
-use posthorn_types::queues::outbox::{Outbox, OutboxPosition, Progress};
+use posthorn_types::queues::outbox::{Outbox, OutboxPosition, Progress, WAITERS_MAX};
 
 use crate::copies::protection::Protection;
 use crate::copies::replication::{HeldEffect, Replication};
@@ -43,6 +43,14 @@ pub enum Queued {
     Held,
     /// The message waits elsewhere, for example for the client to resume.
     Kept,
+}
+
+/// How far a drain is in closing the client's socket. The module `departure` has the steps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Departure {
+    None,
+    Begun,
+    RejectsPosts,
 }
 
 /// The part of a session that only the owner of a reliable client's connection has.
@@ -68,6 +76,11 @@ pub(crate) struct Owner<R> {
     pub(crate) awaits_socket: bool,
     /// When a swap has brought the connection to this node.
     pub(crate) swapped_at: Option<Instant>,
+    pub(crate) departure: Departure,
+    /// Whether the client has not resumed yet since this node has taken the connection over.
+    pub(crate) expects_client: bool,
+    /// The callers that began to wait while this node expected the client.
+    pub(crate) early_callers: Vec<(Progress, R)>,
 }
 
 impl<R> Default for Owner<R> {
@@ -83,6 +96,9 @@ impl<R> Default for Owner<R> {
             relay: None,
             awaits_socket: false,
             swapped_at: None,
+            departure: Departure::None,
+            expects_client: false,
+            early_callers: Vec::new(),
         }
     }
 }
@@ -124,6 +140,7 @@ impl<R> Owner<R> {
 
         let mut owner =
             Owner { messages, received, replication, suspended_at: Some(now), ..Owner::default() };
+        owner.expects_client = true;
         if let Some(swap) = standby.swap {
             *outbox = Outbox::after(swap.position);
             owner.resume(now, swap.written, outbox);
@@ -136,12 +153,17 @@ impl<R> Owner<R> {
     /// The number of the last message that was written to the socket. `None` if the outbox is not
     /// idle, or a held response will wait for the socket.
     pub(crate) fn last_written(&self, outbox: &Outbox<R>) -> Option<u64> {
-        let mut held = self.protection().into_iter().flat_map(Protection::held);
-        let response_awaits_socket = held.any(|effect| {
-            matches!(effect, HeldEffect::Response(Progress::Written | Progress::Answered, _))
-        });
         let written = self.first_held().map_or(self.messages.last(), |first| first - 1);
-        if outbox.is_idle() && !response_awaits_socket { Some(written) } else { None }
+        if outbox.is_idle() && !self.holds_waiting_caller() { Some(written) } else { None }
+    }
+
+    /// Whether a caller that will wait for the socket is not in the outbox yet.
+    pub(crate) fn holds_waiting_caller(&self) -> bool {
+        let mut held = self.protection().into_iter().flat_map(Protection::held);
+        !self.early_callers.is_empty()
+            || held.any(|effect| {
+                matches!(effect, HeldEffect::Response(Progress::Written | Progress::Answered, _))
+            })
     }
 
     pub(crate) fn protection(&self) -> Option<&Protection<HeldEffect<R>>> {
@@ -270,11 +292,16 @@ impl<R> Owner<R> {
                     self.enqueue(outbox, number);
                     out.wakes |= self.suspended_at.is_none();
                 }
-                // The client has no socket. The message is kept, but may expire or be lost.
-                HeldEffect::Response(Progress::Written | Progress::Answered, caller)
-                    if self.suspended_at.is_some() =>
-                {
-                    out.respond(caller, Err(DeliverError::Unknown));
+                HeldEffect::Response(
+                    progress @ (Progress::Written | Progress::Answered),
+                    caller,
+                ) if self.suspended_at.is_some() => {
+                    if self.expects_client && self.early_callers.len() < WAITERS_MAX {
+                        self.early_callers.push((progress, caller));
+                    } else {
+                        // The message is kept, but may expire or be lost.
+                        out.respond(caller, Err(DeliverError::Unknown));
+                    }
                 }
                 HeldEffect::Response(progress, caller) => {
                     // Effects are released in order, so the caller's message is no longer held.
@@ -325,6 +352,8 @@ impl<R> Owner<R> {
     pub(crate) fn resume(&mut self, now: Instant, written: u64, outbox: &mut Outbox<R>) {
         debug_assert!(!self.awaits_socket, "the outbox has messages for another socket");
         self.suspended_at = None;
+        self.expects_client = false;
+        self.departure = Departure::None;
         let last_released = self.first_held().map_or(u64::MAX, |first| first - 1);
         let resent = self.messages.resend(now, last_released);
         let numbers = resent.map(|(number, _)| number).filter(|number| *number > written);

@@ -280,6 +280,11 @@ impl<T> Outbox<T> {
         self.queue.is_empty()
     }
 
+    /// Whether a caller waits for the progress of a message.
+    pub fn has_waiters(&self) -> bool {
+        self.waiting.is_some()
+    }
+
     /// Whether neither a message nor a caller waits.
     pub fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.waiting.is_none()

@@ -155,9 +155,9 @@ impl OutcomeCounters {
     }
 
     /// Counts the end of an open connection.
-    pub fn on_end(&self, info: &ConnectionInfo, cause: &CloseCause) {
+    pub fn on_end(&self, info: &ConnectionInfo, cause: &CloseCause, end: ConnectionEnd) {
         let StageOutcomes { ends, clients, end_clients, sources, counts, .. } = &*self.0;
-        let outcome = ConnectionEnd::from_cause(cause).outcome();
+        let outcome = end.outcome();
         ends.at(outcome).increment(1);
         increment(counts.ends.at(outcome));
         increment(&counts.ends_by_cause[Closed::from(cause) as usize]);
