@@ -175,7 +175,8 @@ async fn a_pod_gets_time_for_a_slow_drain_unless_its_process_hangs() {
         ("config.edge.connections_max=2000000", LARGEST_DRAIN_S, 230),
         ("config.edge.connections_max=null", LARGEST_DRAIN_S, 230),
         ("config.drain.window_s=4000", 4330, 4030),
-        ("config.edge.finish_timeout_s=200", 660, 60),
+        ("config.edge.finish_timeout_s=200", 735, 60),
+        ("config.api.post_timeout_ms=300000", 515, 60),
         ("terminationGracePeriodSeconds=90", 90, 60),
     ] {
         let gke = "ingress.enabled=true,ingress.gke.enabled=true";

@@ -251,7 +251,7 @@ priorityClassName: ""
 minReadySeconds: 0
 # How long Kubernetes waits for a drain. A node exits as soon as it has finished, or makes no progress.
 # Default: the times of `config.drain`, plus a second for each 500 of `config.edge.connections_max`, from 300 to 1,500.
-# That addition is at least three times `config.edge.finish_timeout_s`.
+# That addition covers at least the waits for clients' last messages and for backends' last calls.
 # terminationGracePeriodSeconds: 360
 
 # Lets OpenShift choose the pods' user and groups, and allows the port of its DNS servers.

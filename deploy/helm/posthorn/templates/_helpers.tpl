@@ -138,12 +138,15 @@ even at the 10 % above its target that an autoscaler tolerates.
 
 {{/*
 A drain takes longer while the other nodes are slow to take its connections. This allows a second for each 500, which is a
-third of the rate on two slow processors. The waits for clients' last messages fall into the same time.
+third of the rate on two slow processors. The waits for clients' last messages, for backends' last calls and for the other nodes
+to learn of the departure fall into the same time.
 */}}
 {{- define "posthorn.terminationGracePeriodSeconds" -}}
 {{- $connections := dig "edge" "connections_max" 0 .Values.config | int | default 1000000 }}
 {{- $finishing := dig "edge" "finish_timeout_s" 30 .Values.config | int | mul 3 }}
-{{- $sum := div $connections 500 | max 300 | min 1500 | max $finishing | add (include "posthorn.drainSeconds" .) }}
+{{- $calls := dig "api" "post_timeout_ms" 10000 .Values.config | int | add 60000 }}
+{{- $leaving := div (dig "cluster" "node_timeout_ms" 5000 .Values.config | int | add $calls 999) 1000 }}
+{{- $sum := div $connections 500 | max 300 | min 1500 | max (add $finishing $leaving) | add (include "posthorn.drainSeconds" .) }}
 {{- .Values.terminationGracePeriodSeconds | default $sum | int }}
 {{- end }}
 
