@@ -144,8 +144,9 @@ to learn of the departure fall into the same time.
 {{- define "posthorn.terminationGracePeriodSeconds" -}}
 {{- $connections := dig "edge" "connections_max" 0 .Values.config | int | default 1000000 }}
 {{- $finishing := dig "edge" "finish_timeout_s" 30 .Values.config | int | mul 3 }}
-{{- $calls := dig "api" "post_timeout_ms" 10000 .Values.config | int | add 60000 }}
-{{- $leaving := div (dig "cluster" "node_timeout_ms" 5000 .Values.config | int | add $calls 999) 1000 }}
+{{- $config := include "posthorn.config" . | fromYaml }}
+{{- $calls := dig "api" "post_timeout_ms" 10000 $config | int | add 60000 }}
+{{- $leaving := div (dig "cluster" "node_timeout_ms" 5000 $config | int | add $calls 999) 1000 }}
 {{- $sum := div $connections 500 | max 300 | min 1500 | max (add $finishing $leaving) | add (include "posthorn.drainSeconds" .) }}
 {{- .Values.terminationGracePeriodSeconds | default $sum | int }}
 {{- end }}
