@@ -12,6 +12,7 @@ mod connects;
 mod entries;
 mod frames;
 mod groups;
+mod growth;
 mod holder;
 mod idle;
 mod json;
@@ -42,6 +43,7 @@ use posthorn_chaos::cluster::Cluster;
 use crate::comparison::Comparison;
 use crate::comparison::floor::{self, FloorOptions};
 use crate::comparison::instructions::{self, Instructions};
+use crate::growth::Growth;
 use crate::holder::Clients;
 use crate::large_node::options::LargeNode;
 use crate::report::{Figure, Report};
@@ -86,6 +88,8 @@ struct Arguments {
     comparison: Comparison,
     #[command(flatten)]
     floor: FloorOptions,
+    #[command(flatten)]
+    growth: Growth,
     #[command(flatten)]
     instructions: Instructions,
     #[command(flatten)]
@@ -138,6 +142,12 @@ enum Scenario {
     ManyNodes,
     /// As many entries of the directory as `--entries` says, without sockets, beside real clients.
     Entries,
+    /// The CPU time and memory of commands and calls, with an input of the usual size and with ten
+    /// times that.
+    Growth,
+    /// The process of `growth` that measures one command.
+    #[value(hide = true)]
+    Timed,
     /// A node of `entries` or `large-node`.
     #[value(hide = true)]
     Serve,
@@ -148,7 +158,7 @@ enum Scenario {
     #[value(hide = true)]
     Floor,
     /// All scenarios but `socket-memory`, `churn`, `overload`, `peers`, `history`, `instructions`,
-    /// `large-node`, `many-nodes` and `entries`, one after the other.
+    /// `large-node`, `many-nodes`, `entries` and `growth`, one after the other.
     All,
 }
 
@@ -188,6 +198,11 @@ async fn main() -> ExitCode {
         };
         return served
             .inspect_err(|error| eprintln!("{error}"))
+            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    if scenario == Scenario::Timed {
+        return growth::timed::run(&arguments.growth.command)
+            .inspect_err(|error| eprintln!("posthorn-load: {error}"))
             .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if scenario == Scenario::Floor {
@@ -244,6 +259,7 @@ async fn run_all(scenarios: Vec<Scenario>, arguments: &Arguments) -> ExitCode {
             Scenario::LargeNode | Scenario::Churn => Duration::MAX,
             Scenario::ManyNodes
             | Scenario::Entries
+            | Scenario::Growth
             | Scenario::SocketMemory
             | Scenario::Overload
             | Scenario::Peers
@@ -295,7 +311,10 @@ async fn run(
         Scenario::LargeNode => return Ok(large_node::run(arguments.large_node, figures).await?),
         Scenario::Churn => return Ok(churn::run(figures).await?),
         Scenario::Overload => return overload::run(figures).await,
-        Scenario::Hold | Scenario::Serve | Scenario::Floor | Scenario::All => Vec::new(),
+        Scenario::Growth => return Ok(growth::run(&arguments.growth, figures).await?),
+        Scenario::Hold | Scenario::Serve | Scenario::Floor | Scenario::Timed | Scenario::All => {
+            Vec::new()
+        }
     };
     figures.extend(measured);
     Ok(())

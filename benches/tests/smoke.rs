@@ -34,6 +34,7 @@ scenarios! {
     history_counts_messages: "history" => ["streams"],
     many_nodes_counts_connects: "many-nodes" => ["connections to", "a post to any"],
     entries_times_connects_and_posts: "entries" => ["connects meanwhile", "posts meanwhile"],
+    growth_compares_two_sizes: "growth" => ["check warnings", "apis restore", "groups list"],
     large_node_delivers_large_messages: "large-node --payload-bytes 100000 --broadcast-s 0" => LARGE_NODE,
     large_node_survives_a_kill: "large-node --reliable --ending kill" => LARGE_NODE,
     large_node_survives_a_drain: "large-node --reliable --ending drain" => LARGE_NODE,
