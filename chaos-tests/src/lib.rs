@@ -44,7 +44,7 @@ pub mod raw;
 pub mod readers;
 pub mod releases;
 pub mod reliable;
-mod reliable_client;
+pub mod reliable_client;
 pub mod rows;
 pub mod schedule;
 pub mod server;

@@ -16,7 +16,7 @@ use tungstenite::client::IntoClientRequest as _;
 use crate::client::Socket;
 use crate::hub_client::{NOT_RECOVERABLE, RELIABLE, resume_path, sequence_ack};
 
-pub(crate) struct ReliableClient {
+pub struct ReliableClient {
     hub: &'static str,
     connection: Option<Connection>,
 }
@@ -29,26 +29,26 @@ struct Connection {
 }
 
 /// Something new that the client has received.
-pub(crate) enum ClientEvent<'a> {
+pub enum ClientEvent<'a> {
     /// The ID of a new connection.
     Connected(&'a str),
     Message(&'a str),
 }
 
 impl ReliableClient {
-    pub(crate) fn new(hub: &'static str) -> ReliableClient {
+    pub fn new(hub: &'static str) -> ReliableClient {
         ReliableClient { hub, connection: None }
     }
 
     /// Returns the path for resuming the connection, or `None` if the client needs a new one.
-    pub(crate) fn resume_path(&self) -> Option<String> {
+    pub fn resume_path(&self) -> Option<String> {
         let connection = self.connection.as_ref()?;
         Some(resume_path(self.hub, &connection.id, &connection.reconnection_token))
     }
 
     /// Reads until the socket ends or is silent for too long. Returns the code of the node's Close
     /// frame.
-    pub(crate) async fn read(
+    pub async fn read(
         &mut self,
         mut socket: Socket,
         silence_max: Duration,
@@ -75,7 +75,7 @@ impl ReliableClient {
     }
 
     /// Handles one frame, and returns the sequence number to acknowledge.
-    pub(crate) fn on_frame(
+    pub fn on_frame(
         &mut self,
         frame: &Value,
         mut on_event: impl FnMut(ClientEvent<'_>),
@@ -104,7 +104,7 @@ impl ReliableClient {
 }
 
 /// Opens a socket with the reliable subprotocol.
-pub(crate) async fn open(edge: SocketAddr, path: &str, time_max: Duration) -> Option<Socket> {
+pub async fn open(edge: SocketAddr, path: &str, time_max: Duration) -> Option<Socket> {
     let mut request = format!("ws://{edge}{path}").into_client_request().expect("a URL");
     let protocol = RELIABLE.parse().expect("a header's value");
     request.headers_mut().insert("sec-websocket-protocol", protocol);

@@ -22,6 +22,7 @@ mod overload;
 mod own_listeners;
 mod recovery;
 mod replaced_cell;
+mod rolling_restarts;
 mod slow_link;
 mod slowness;
 mod strangers;
