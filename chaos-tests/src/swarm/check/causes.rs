@@ -128,6 +128,16 @@ impl<'a> Causes<'a> {
         })
     }
 
+    /// Whether a node has restarted in this time, and nothing else has disturbed the nodes. Each
+    /// cell must also have kept its quorum and its copies.
+    pub(super) fn are_only_planned(&self, from: Time, until: Time) -> bool {
+        let is_restart = |fault: &Fault| matches!(fault.effect, Some(Effect::Restart(_)));
+        let is_planned = |fault: &Fault| {
+            fault.effect == Some(Effect::Harmless) || is_restart(fault) && !self.is_double(fault)
+        };
+        self.around(from, until).any(is_restart) && self.around(from, until).all(is_planned)
+    }
+
     /// The first fault that may end a node's run without a handover.
     pub(super) fn failure_of(&self, node: usize, from: Time, until: Time) -> Option<&Fault> {
         self.around(from, until).find(|fault| self.may_end_run(fault, node))

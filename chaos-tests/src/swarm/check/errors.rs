@@ -161,7 +161,12 @@ fn may_miss_backend(facts: &Facts<'_>, connection: &Connection<'_>, at: Time) ->
 ///
 /// If a client resumes at another node, that node becomes its standby, and then its owner. The move
 /// is over once a node reports the connection there, without a standby.
-fn was_relayed(facts: &Facts<'_>, connection: &Connection<'_>, from: Time, until: Time) -> bool {
+pub(super) fn was_relayed(
+    facts: &Facts<'_>,
+    connection: &Connection<'_>,
+    from: Time,
+    until: Time,
+) -> bool {
     let mut socket = connection.login.node;
     let mut moved = NEVER;
     for &(at, seen) in connection.seen.iter().take_while(|(at, _)| *at < until) {
@@ -182,7 +187,11 @@ fn was_relayed(facts: &Facts<'_>, connection: &Connection<'_>, from: Time, until
 
 /// Whether a repetition of the call, or the backend, has learned of the connection's end. Not every
 /// call is repeated.
-fn has_ended_during(connection: &Connection<'_>, call: &CallFacts<'_>, at: Time) -> bool {
+pub(super) fn has_ended_during(
+    connection: &Connection<'_>,
+    call: &CallFacts<'_>,
+    at: Time,
+) -> bool {
     call.failures.iter().any(|(_, own)| own.status == "CONNECTION_GONE")
         || (call.name..at + SECOND).contains(&connection.disconnected())
 }

@@ -19,6 +19,7 @@ mod messages;
 mod outcomes;
 mod owners;
 mod reach;
+mod restarts;
 mod routes;
 mod state;
 #[cfg(test)]
@@ -63,6 +64,7 @@ pub const CHECKERS: &[(&str, Checker)] = &[
     ("bans", connections::bans),
     ("deployments", deployments::deployments),
     ("errors", errors::calls),
+    ("restarts", restarts::restarts),
     ("handshakes", errors::handshakes),
     ("counters", counters::counters),
     ("outcomes", outcomes::outcomes),

@@ -124,6 +124,7 @@ impl Cases<'_> {
         let reported = reported.filter(|(_, event)| is_from_owner(connection, event));
         let case = if let Some((at, event)) = reported {
             let outcomes = self.end_by_reason(connection, &event.reason, at);
+            let outcomes = self.with_discarded_messages(connection, outcomes);
             // During a move, the old owner may end the connection without the latest calls.
             let from = if connection.is_reliable() { connection.name } else { from };
             self.seen(Kind::End, self.place_of(connection, Some(event)), outcomes, from, at)
@@ -136,9 +137,34 @@ impl Cases<'_> {
             let finished = self.facts.finished;
             let until = if connection.ended < finished { finished } else { NEVER };
             let outcomes = self.end_by_close_code(connection, from);
+            let outcomes = self.with_discarded_messages(connection, outcomes);
             Case { until, ..self.seen(Kind::End, Place::Node(node), outcomes, from, NEVER) }
         };
         self.all.push(bound_to_process(case, connection));
+    }
+
+    /// Adds the outcome that an end has if it discards accepted messages. A plain client that has
+    /// got a Close frame has got all of them, but an absent reliable client may lack some.
+    fn with_discarded_messages(&self, connection: &Connection<'_>, outcomes: Outcomes) -> Outcomes {
+        if connection.close_code.is_some() && !connection.is_reliable() {
+            return outcomes;
+        }
+        let mut all = outcomes;
+        if connection.has_left() {
+            all = all | CLIENT;
+        }
+        // A client may leave just when the node closes its connection.
+        let Facts { plan, causes, .. } = self.facts;
+        let restart = Effect::Restart(connection.login.node);
+        let may_be_planned = !connection.has_left()
+            || plan.has(Feature::ShortLifetime)
+            || plan.has(Feature::Balance)
+            || causes.has(restart, connection.name, connection.ended);
+        let is_normal = outcomes.0 & SERVED.0 != 0;
+        if !connection.closes.is_empty() || is_normal && may_be_planned {
+            all = all | FAILED;
+        }
+        all
     }
 
     /// The outcomes that fit the reason in a `$disconnect` that has arrived at this time.

@@ -127,6 +127,11 @@ const WRONG: &[(&str, fn(&mut Story))] = &[
         story.deliver("chat-0", None);
     }),
     ("neighbours", |story| _ = story.add(Event::Neighbour("m1".into()))),
+    ("restarts", |story| {
+        story.fault(Effect::Restart(2));
+        let page = Reply { members: vec!["first".into()], unknown_nodes: 1, ..Reply::default() };
+        story.call_with(Operation::List, "chat-0", page);
+    }),
     ("once", |story| {
         let call = story.deliver("chat-0", None);
         story.see(Seen::Message(call, None));
@@ -287,6 +292,27 @@ fn a_stall_of_the_machine_excuses_an_error_but_no_loss() {
     story.add(Event::Failed(call, Failure::new("NO_QUORUM", "")));
     story.deliver("chat-0", None);
     assert_eq!(story.violated(), ["delivery"]);
+}
+
+#[test]
+fn a_restart_excuses_an_unknown_outcome_only_together_with_another_cause() {
+    let causes: [(fn(&mut Story), bool); 5] = [
+        (|_| (), true),
+        (|story| story.see(Seen::Lost(Some(1012))), true),
+        (|story| story.see(Seen::Dropped), false),
+        (|story| story.fault(Effect::Restart(1)), false),
+        (|story| _ = story.add(Event::Stalled(0)), false),
+    ];
+    for (index, (add_cause, is_wrong)) in causes.into_iter().enumerate() {
+        let mut story = Story::new();
+        story.fault(Effect::Restart(0));
+        add_cause(&mut story);
+        let post = Call::new(0, SEND, Target::Connection(story.client));
+        let post = story.add(Event::Call(Call { features: vec![Feature::WaitFor], ..post }));
+        story.add(Event::Failed(post, Failure::new("OUTCOME_UNKNOWN", "")));
+        story.add(Event::Done(post, Reply { outcome: Outcome::Unknown, ..Reply::default() }));
+        assert_eq!(story.violated(), Vec::from_iter(is_wrong.then_some("restarts")), "{index}");
+    }
 }
 
 #[test]
