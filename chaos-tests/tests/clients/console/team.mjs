@@ -101,7 +101,7 @@ await editText(page, (text) => text.replace(`${MARKUP} 1`, "second").replace('"d
 // Looking at another choice loses nothing.
 for (const type of ["MOCK", "SQS", "HTTP", "HTTP_EVENT"]) await page.getByLabel("Integration type").first().selectOption(type);
 await review(page);
-assert.deepEqual(await differences(page), ["integrations.reply.mock_response.body"]);
+assert.deepEqual(await differences(page), ["integrations.reply.mock_response.body", "stages.dev.stage_variables"]);
 await confirm(page, "Deploy", 4, "dev");
 assert.deepEqual([await replyOf("dev"), await replyOf("prod")], ["second", `${MARKUP} 1`]);
 assert.deepEqual(await promote(5), ["integrations.reply.mock_response.body"]);
