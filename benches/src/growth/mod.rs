@@ -49,7 +49,10 @@ pub async fn run(growth: &Growth, figures: &mut Vec<Figure>) -> io::Result<()> {
         let large = measure(input, &steps, 10 * size).await?;
         for ((step, small), large) in steps.into_iter().zip(small).zip(large) {
             if is_chosen(step) {
-                figures.push(figure(row_name(input, step), size, small, large));
+                let figure = figure(row_name(input, step), size, small, large);
+                // A run that is interrupted prints no table.
+                eprintln!("{}  {}  {}", figure.what, figure.value, figure.limit);
+                figures.push(figure);
             }
         }
     }
