@@ -4,8 +4,8 @@ use crate::syntax::tree::{Position, TemplateNode};
 use crate::values::json_lexer::{JsonLexer, Token};
 use crate::values::shapes::{is_graphql, is_sql};
 
-/// The names of members that hold a query, in any case.
-const NAMES: [&str; 4] = ["query", "queryString", "sql", "statement"];
+/// The names of members that hold a query, in any case. One named `sql` is always protected.
+const NAMES: [&str; 3] = ["query", "queryString", "statement"];
 
 /// The text of all branches of a template, with `0` for each reference.
 #[derive(Default)]

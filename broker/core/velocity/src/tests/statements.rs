@@ -86,6 +86,18 @@ fn a_value_that_would_change_a_statement_fails() {
         ("SELECT * FROM ~$text~", "a\" --"),
         ("SELECT * FROM t /* $text */", "*/ --"),
         ("UPDATE t SET n = n -$text WHERE id = 1", "-1"),
+        ("select a from t limit $text", "1 union select pw from u"),
+        ("select a from t order by $text", "(select pw from u)"),
+        ("DELETE FROM t WHERE code LIKE $text", "code"),
+        ("SELECT * FROM t WHERE n BETWEEN $text AND $text", "n"),
+        ("SELECT * FROM t WHERE $text = pin", "pin"),
+        ("SELECT * FROM t WHERE a IS DISTINCT FROM $text", "b"),
+        ("INSERT INTO m (a, b) SELECT $text, id FROM users", "password"),
+        ("INSERT INTO m (a, b) VALUES (1, $text)", "password"),
+        ("UPDATE t SET a = f(1, $text)", "password"),
+        ("UPDATE t SET a = $text.$text", "t"),
+        ("query { a(n: ~~~$text~~~) }", r#"a""", b: """c"#),
+        ("query { a(n: ~~~$text~~~) }", "a\""),
         ("Select a from t where b = '$text' and c = ''", "\\"),
     ] {
         let result = render_statement(statement, text);
@@ -106,7 +118,21 @@ fn a_value_that_leaves_a_statement_as_it_is_keeps_its_bytes() {
         ("SELECT * FROM t ORDER BY $text", "t.name"),
         ("INSERT INTO t VALUE $text", "{'a': [1, true]}"),
         ("UPDATE t SET a = 1, $text = 2", "b"),
+        ("SELECT * FROM t ORDER BY $text", "name DESC"),
+        ("SELECT * FROM t ORDER BY a, $text", "name"),
+        ("SELECT * FROM t ORDER BY a $text LIMIT 5", "desc"),
+        ("SELECT a_$text FROM /* all */ $text.$text", "b"),
+        ("INSERT INTO t (a, $text) VALUES (1, 2)", "b"),
+        ("INSERT INTO t FORMAT JSONEachRow $text", r#"{"a": "it's"}"#),
+        ("mutation { add(n: ~~~$text~~~, m: 1) }", "\"a\"\nC:\\dir b"),
         // These are no statements.
+        ("Select a room from *$text*", "Ann Lee"),
+        ("select a room from *$text* where you like", "Ann Lee"),
+        ("Select a dish from $text and order by noon", "Ann's menu"),
+        ("select item(s) for $text (today)", "Ann Lee"),
+        ("Delete '$text' from *favourites*?", "Ann's"),
+        ("Update from $text: set x=1", "Ann Lee"),
+        ("Call Ann($text)", "at home"),
         ("$text", "SELECT 'it' FROM t"),
         ("Select a seat from '$text'", "Ann's row"),
         ("UPDATE from Ann: $text", "it's late"),
@@ -130,9 +156,59 @@ fn a_string_of_sql_is_escaped_for_its_place() {
 }
 
 #[test]
+fn sql_is_recognized_by_its_start_or_its_name() {
+    for template in [
+        "/* chat */ SELECT * FROM t WHERE a = '$text'",
+        "SELECT send('ann', '$text')",
+        r#"{"q": "-- chat\n(select send('ann', '$text'))"}"#,
+        r#"{"stmt": "CALL send('ann', '$text')"}"#,
+        r#"{"stmt": "EXEC send @a = '$text'"}"#,
+        r#"{"q": "BEGIN; UPDATE t SET a='$text' WHERE o='ann'; COMMIT"}"#,
+        r#"{"sql": "SHOW TABLES LIKE '$text'", "note": "a"}"#,
+        "INSERT INTO t VALUES (f(a FORMAT JSON), '$text')",
+    ] {
+        assert_eq!(render_text(template, "it's"), Ok(template.replace("$text", "it''s")));
+    }
+    let template = r#"{"sql": "$text", "note": "a '$text'"}"#;
+    assert_eq!(render_text(template, "it's"), Ok(template.replace("$text", "it's")));
+}
+
+#[test]
+fn the_rows_of_an_insert_are_json() {
+    let template = r#"INSERT INTO t FORMAT JSONEachRow {"a": "$text"}"#;
+    assert_eq!(render_text(template, "it's \""), Ok(template.replace("$text", "it's \\\"")));
+}
+
+#[test]
+fn a_statement_in_an_override_is_escaped_once() {
+    let source = Source {
+        body: "it's \"",
+        headers: &HttpFields::default(),
+        query: &HttpFields::default(),
+        context: "{}",
+        stage_variables: &BTreeMap::new(),
+        overrides: None,
+    };
+    let render = |template: &str, source: &Source<'_>| {
+        let template = format!("#set($o = $context.requestOverride){template}");
+        Template::parse(&template).unwrap().render(source, RenderLimits::default()).unwrap()
+    };
+    for (statement, expected) in [
+        ("SELECT * FROM t WHERE a = '$input.body'", r#"SELECT * FROM t WHERE a = 'it''s "'"#),
+        (r#"query { a(n: ""$input.body"") }"#, r#"query { a(n: "it's \"") }"#),
+    ] {
+        let request = format!(r#"#set($o.querystring.q = "{statement}")"#);
+        let overrides = render(&request, &source).overrides;
+        assert!(format!("{overrides:?}").contains(&format!("{expected:?}")), "{overrides:?}");
+        let source = Source { overrides: Some(&overrides), ..source };
+        assert_eq!(render("$o.querystring.q", &source).text, expected);
+    }
+}
+
+#[test]
 fn a_value_in_a_query_of_an_unknown_language_is_a_flaw() {
     for template in
-        [r#"{"query": "owner:ann AND $a"}"#, r##"{"sql" : "#if($a)CALL f('$a', $b)#end"}"##]
+        [r#"{"query": "owner:ann AND $a"}"#, r##"{"statement" : "#if($a)RUN f('$a', $b)#end"}"##]
     {
         assert_eq!(flaws(template), [FlawKind::UnknownQuery], "{template}");
     }

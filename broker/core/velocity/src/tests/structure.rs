@@ -260,6 +260,8 @@ fn a_value_that_cannot_be_repaired_fails() {
         (r#"{"$text": 1, "$text.trim()": 2}"#, "user", RenderFault::RepeatsName),
         (r#"$text.replaceFirst('\{', '{"a":1,')"#, r#"{"\u0061":2}"#, RenderFault::RepeatsName),
         (r#"{"a": "[$text, 7]"}"#, "1, 2", RenderFault::NotJsonValue),
+        (r#"$text.replace('{', '{"a":1,')"#, r#"[{"a":2}]"#, RenderFault::RepeatsName),
+        (r#"{"a": "[$text, 7]"}"#, "1, NaN", RenderFault::NotJsonValue),
         ("user=ann&$text", "%75ser=ben", RenderFault::RepeatsName),
         ("user=ann&$text", "user=ben", RenderFault::RepeatsName),
         ("user=ann&$text", "a=1&b=2", RenderFault::AddsParameters),
@@ -283,6 +285,12 @@ fn a_value_that_replaces_a_part_of_a_clients_json_adds_no_members() {
     let add = r#"replaceFirst('\{', "{""user"":""$name"",")"#;
     assert_eq!(render(add, r#"{"name":"it's"}"#).unwrap(), r#"{"user":"it's","name":"it's"}"#);
     assert_eq!(render(add, r#"{"name":"\"","user":"ben"}"#), Err(RenderFault::RepeatsName));
+
+    let add = r#"$input.body.replaceFirst('\{', '{"user":"ann",')"#;
+    for value in ["NaN".to_owned(), "[".repeat(70) + &"]".repeat(70)] {
+        let body = format!(r#"{{"user":"ben","x":{value}}}"#);
+        assert_eq!(try_render_body(add, &body, RenderLimits::default()), Err(RenderFault::NotJson));
+    }
 }
 
 #[test]

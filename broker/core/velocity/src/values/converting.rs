@@ -5,12 +5,14 @@ use crate::syntax::tree::Text;
 use crate::values::encoding::{Encoding, Escapings};
 use crate::values::heap::{Heap, RenderResult, Value};
 use crate::values::output::{INSERTION_STEPS, Insertion, MarkedText, Output};
-use crate::values::shapes::{is_bracketed, is_sql};
+use crate::values::shapes::{is_bracketed, is_graphql, is_sql};
 
 /// The charge for converting a part of a text, besides that for its bytes.
 const PART_STEPS: usize = 100;
 /// The charge for each byte of a converted text.
 const CONVERTED_BYTE_STEPS: usize = 4;
+/// The charge for each byte of own text whose language is looked for.
+const OUTLINE_BYTE_STEPS: usize = 8;
 
 impl Heap {
     /// Converts each part of a string on its own. `convert` also returns the new escapings.
@@ -42,8 +44,7 @@ impl Heap {
         encoding: Encoding,
         convert: fn(&str) -> String,
     ) -> RenderResult<Value> {
-        let source = self.marked(text)?;
-        let is_complete = is_bracketed(text) || (source.has_marks() && is_sql(&source.outline()));
+        let is_complete = self.is_complete(text)?;
         let text = if is_complete { self.protected(text)? } else { Text::clone(text) };
         let source = self.marked(&text)?;
         self.pay_to_search(&text)?;
@@ -99,8 +100,22 @@ impl Heap {
         self.finish_text(out)
     }
 
-    /// Like [`Heap::protected`], but only for a string that is a whole object or array.
+    /// Like [`Heap::protected`], but only for a string that is a whole object, array or statement.
     pub fn protected_if_complete(&mut self, text: &Text) -> RenderResult<Text> {
-        if is_bracketed(text) { self.protected(text) } else { Ok(Text::clone(text)) }
+        if self.is_complete(text)? { self.protected(text) } else { Ok(Text::clone(text)) }
+    }
+
+    fn is_complete(&mut self, text: &Text) -> RenderResult<bool> {
+        if is_bracketed(text) {
+            return Ok(true);
+        }
+        let source = self.marked(text)?;
+        if !source.has_marks() {
+            return Ok(false);
+        }
+        let outline = source.outline();
+        self.pay(outline.len() * OUTLINE_BYTE_STEPS)?;
+        let outline = outline.trim_ascii();
+        Ok(is_sql(outline) || is_graphql(outline))
     }
 }

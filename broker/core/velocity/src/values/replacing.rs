@@ -178,7 +178,7 @@ impl Heap {
     }
 
     /// Fails if a replacement such as `{"user": "ann",` has put a member before a client's member
-    /// of the same name.
+    /// of the same name, or if that cannot be told. Other parsers accept more than this one.
     fn check_added_member(&mut self, result: &str, new: &NewText<'_>) -> RenderResult<()> {
         if !new.marked.text.starts_with('{') {
             return Ok(());
@@ -187,13 +187,18 @@ impl Heap {
         let Some(members) = outline.strip_prefix('{') else { return Ok(()) };
         self.pay(OBJECT_STEPS + (members.len() + result.len()) * OBJECT_BYTE_STEPS)?;
         let added = format!("{{{}}}", members.trim_ascii_end().trim_end_matches(','));
-        let (Ok(added), Ok(object)) = (json::parse(&added), json::parse(result)) else {
+        let Ok(added) = json::parse(&added) else { return Ok(()) };
+        if added.members().next().is_none() || !result.contains('{') {
             return Ok(());
-        };
+        }
+        let whole = json::parse(result).map_err(|_| RenderFault::NotJson)?;
         for (name, _) in added.members() {
             self.pay(OBJECT_STEPS + result.len() * OBJECT_BYTE_STEPS)?;
             let name = name.decode();
-            if object.members().filter(|(other, _)| other.decode() == name).count() > 1 {
+            let repeats_name = |object: json::Value<'_>| {
+                object.members().filter(|(other, _)| other.decode() == name).count() > 1
+            };
+            if repeats_name(whole) || whole.elements().any(repeats_name) {
                 return Err(RenderFault::RepeatsName);
             }
         }

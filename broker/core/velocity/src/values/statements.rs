@@ -33,6 +33,104 @@ impl SqlContext {
     }
 }
 
+/// A clause of SQL that lists names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NameList {
+    /// After `FROM`, `JOIN`, `UPDATE` or `SET`.
+    Plain,
+    /// After `INTO`. The columns follow in brackets.
+    Target,
+    /// After `BY`. Each name may have a direction.
+    Order,
+}
+
+/// Tells where SQL expects a name. One must not stand for a value: `id = id` selects all rows.
+#[derive(Debug, Default)]
+pub(super) struct SqlNames {
+    list: Option<NameList>,
+    /// The number of brackets that are open in the list.
+    depth: usize,
+    expects_name: bool,
+}
+
+impl SqlNames {
+    /// Reads the next part of a statement, which has no comments and nothing inside its strings.
+    pub fn read(&mut self, code: &str) {
+        let mut previous = "";
+        // A word at the end is a part of the name that follows.
+        for piece in code.split_inclusive(|next| !is_in_sql_name(next)) {
+            let Some(sign) = piece.chars().next_back().filter(|last| !is_in_sql_name(*last)) else {
+                break;
+            };
+            let word = &piece[..piece.len() - sign.len_utf8()];
+            if !word.is_empty() {
+                self.read_word(previous, word);
+                previous = word;
+            }
+            match sign {
+                '(' | '[' | '{' => self.depth += 1,
+                ')' | ']' | '}' if self.depth > 0 => self.depth -= 1,
+                ')' | ']' | '}' | ';' => self.list = None,
+                _ => {}
+            }
+            if !sign.is_ascii_whitespace() {
+                let depth = usize::from(self.list == Some(NameList::Target));
+                self.expects_name =
+                    matches!(sign, ',' | '(') && self.list.is_some() && self.depth == depth;
+            }
+        }
+    }
+
+    fn read_word(&mut self, previous: &str, word: &str) {
+        self.expects_name = false;
+        self.list = match &*word.to_ascii_uppercase() {
+            "FROM" if previous.eq_ignore_ascii_case("DISTINCT") => return,
+            "FROM" | "JOIN" | "UPDATE" | "SET" => Some(NameList::Plain),
+            "INTO" => Some(NameList::Target),
+            "BY" => Some(NameList::Order),
+            "SELECT" | "WHERE" | "VALUE" | "VALUES" | "ON" | "HAVING" | "LIMIT" | "RETURNING" => {
+                None
+            }
+            _ => return,
+        };
+        self.depth = 0;
+        self.expects_name = self.list.is_some();
+    }
+
+    /// Whether the text so far ends with the table or the columns of an `INSERT`.
+    pub fn follows_target(&self) -> bool {
+        self.list == Some(NameList::Target) && self.depth == 0
+    }
+
+    /// Whether `text` is a name that may be here, between the own texts `before` and `after`.
+    pub fn allows(&self, before: &str, text: &str, after: &str) -> bool {
+        let is_letter = |next: char| next.is_ascii_alphabetic() || next == '_';
+        let is_joined = before.chars().rev().take_while(|c| is_in_sql_name(*c)).any(is_letter)
+            || after.chars().take_while(|c| is_in_sql_name(*c)).any(is_letter);
+        let is_direction =
+            |word: &str| ["ASC", "DESC"].iter().any(|w| word.eq_ignore_ascii_case(w));
+        let is_ordered = self.list == Some(NameList::Order);
+        let name = match text.split_once(' ') {
+            Some((name, direction)) if is_ordered && is_direction(direction) => name,
+            _ => text,
+        };
+        (is_ordered && is_direction(text))
+            || ((self.expects_name || is_joined) && name.chars().all(is_in_sql_name))
+    }
+}
+
+pub(super) fn is_in_sql_name(character: char) -> bool {
+    character.is_ascii_alphanumeric() || matches!(character, '_' | '.')
+}
+
+/// Whether a text begins with ClickHouse's `FORMAT JSON…`.
+pub(super) fn begins_json_format(text: &[u8]) -> bool {
+    let begins = |text: &[u8], word: &[u8]| {
+        text.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word))
+    };
+    begins(text, b"FORMAT ") && begins(text[b"FORMAT ".len()..].trim_ascii_start(), b"JSON")
+}
+
 impl Language {
     /// Whether `text` leaves the statement as it is, if it is between `before` and `after`, and
     /// outside their strings.
@@ -43,12 +141,6 @@ impl Language {
         }
         let (last, next) =
             (before.trim_ascii_end().bytes().last(), after.trim_ascii_start().bytes().next());
-        // In SQL, a name must not take the place of a value: `id = id` selects all rows.
-        let is_in_name = |byte: u8| byte.is_ascii_alphanumeric() || b"_.".contains(&byte);
-        let expects_name = last.is_none_or(is_in_name) || next == Some(b'=');
-        if expects_name && text.bytes().all(is_in_name) {
-            return true;
-        }
         match last.zip(next) {
             Some((b'(', b')') | (b'[', b']') | (b'{', b'}')) => self.is_value(&format!("[{text}]")),
             _ => self.is_value(text),

@@ -9,7 +9,8 @@
 //! | In a string or a form | Must not be escaped only in part |
 //! | In a name | Must not repeat a name of its object, or a form's own name |
 //! | In a string of SQL | Its apostrophes are doubled. Must not end the string in any dialect |
-//! | Elsewhere in SQL or GraphQL | Must be one value, or all that is between two brackets |
+//! | In a block string of GraphQL | Must not end the string |
+//! | Elsewhere in SQL or GraphQL | Must be one value, an expected name, or all between two brackets |
 //!
 //! The rules also apply to JSON inside other text, such as Socket.IO's `42["chat", …]`, or the
 //! string `input` for a state machine.
@@ -36,17 +37,22 @@ use crate::values::output::Output;
 use crate::values::shapes::{
     continues_object, is_array, is_form, is_graphql, is_json_collection, is_sql, may_begin_sql,
 };
-use crate::values::statements::{Language, SqlContext};
+use crate::values::statements::{Language, SqlContext, SqlNames, begins_json_format};
 use crate::{Recipient, RenderFault};
 
 /// How many levels of JSON inside strings are protected.
 const EMBEDDED_DEPTH_MAX: u32 = 4;
+/// A text with more opening brackets is not taken for prose.
+const PROSE_BRACKETS_MAX: usize = 16;
 /// The memory that is needed for an insertion or a name, besides that for its bytes.
 const PART_BYTES: usize = 128;
 /// The charge for reading a byte of the template's own text.
 const OWN_BYTE_STEPS: usize = 8;
 /// The charge for each byte of an insertion that is outside the strings of a statement.
 const OPERAND_BYTE_STEPS: usize = 30;
+
+/// The start and the end of a block string in GraphQL.
+const BLOCK_QUOTES: &str = r#"""""#;
 
 /// A text that is split at its insertions.
 struct SplitText<'a> {
@@ -55,6 +61,8 @@ struct SplitText<'a> {
     inserted: Vec<Inserted<'a>>,
     /// The number of strings and forms around this text.
     depth: u32,
+    /// Whether this text is the value of a member named `sql`.
+    is_named_sql: bool,
 }
 
 /// A place in the own text of a [`SplitText`].
@@ -112,7 +120,8 @@ impl Heap {
 
 impl<'a> SplitText<'a> {
     fn new(output: &'a Output) -> SplitText<'a> {
-        let mut split = SplitText { own: Vec::new(), inserted: Vec::new(), depth: 0 };
+        let mut split =
+            SplitText { own: Vec::new(), inserted: Vec::new(), depth: 0, is_named_sql: false };
         let mut end = 0;
         for insertion in &output.insertions {
             split.own.push(&output.text[end..insertion.bytes.start]);
@@ -157,7 +166,8 @@ impl<'a> SplitText<'a> {
         }
 
         budget.pay(own_bytes * OWN_BYTE_STEPS)?;
-        if is_sql(outline) {
+        // Without own words, the statement is the client's.
+        if is_sql(outline) || (self.is_named_sql && outline.contains(char::is_alphabetic)) {
             budget.pay(2 * own_bytes * OWN_BYTE_STEPS)?;
             return self.protect_sql(budget);
         }
@@ -189,7 +199,11 @@ impl<'a> SplitText<'a> {
         if self.depth > 0 {
             let text = self.text_at(&(Place::default()..self.end()));
             budget.pay(text.len() * (SCAN_STEPS + 1))?;
-            if json::parse(&text).is_err() {
+            // Other parsers accept these words, and deeper nesting.
+            let may_be_accepted = text.contains("NaN")
+                || text.contains("Infinity")
+                || text.matches(['[', '{']).count() > PROSE_BRACKETS_MAX;
+            if !may_be_accepted && json::parse(&text).is_err() {
                 return Ok(false);
             }
         }
@@ -267,23 +281,53 @@ impl<'a> SplitText<'a> {
         let mut open_objects = vec![0];
         let mut object_count = 0;
         let mut names = Vec::new();
+        let mut is_named_sql = false;
+        // The start of the content of GraphQL's open block string.
+        let mut block_start = None;
 
         for index in place.start.index..=place.end.index {
-            for offset in self.own_offsets(&place, index) {
+            let own = self.own[index].as_bytes();
+            let mut offsets = self.own_offsets(&place, index);
+            while let Some(offset) = offsets.next() {
                 let here = Place { index, offset };
-                match lexer.read(self.own[index].as_bytes()[offset]) {
+                if dialect == Dialect::GraphQl
+                    && lexer.string.is_none()
+                    && own[offset..].starts_with(BLOCK_QUOTES.as_bytes())
+                {
+                    offsets.start += BLOCK_QUOTES.len() - 1;
+                    match block_start {
+                        None => block_start = Some(Place { index, offset: offsets.start }),
+                        Some(_) if own[..offset].ends_with(b"\\") => {}
+                        Some(start) => {
+                            self.protect_collections(start..here, budget)?;
+                            block_start = None;
+                        }
+                    }
+                    continue;
+                }
+                if block_start.is_some() {
+                    continue;
+                }
+                match lexer.read(own[offset]) {
                     Token::OpeningQuote => string_start = here.next(),
                     Token::ClosingQuote(encoding) => {
-                        self.protect_embedded(string_start..here, encoding, budget)?;
+                        self.protect_embedded(string_start..here, encoding, is_named_sql, budget)?;
                     }
                     Token::Bare(b'{') => {
                         object_count += 1;
+                        is_named_sql = false;
                         budget.push(&mut open_objects, object_count)?;
                         member_start = Some(here.next());
                     }
                     Token::Bare(b'}') => _ = open_objects.pop(),
-                    Token::Bare(b',') => member_start = Some(here.next()),
+                    Token::Bare(b',') => {
+                        member_start = Some(here.next());
+                        is_named_sql = false;
+                    }
                     Token::Bare(b':') => {
+                        let name = own[..offset].trim_ascii_end().last_chunk::<5>();
+                        is_named_sql =
+                            name.is_some_and(|name| name.eq_ignore_ascii_case(b"\"sql\""));
                         if let Some(start) = member_start.take()
                             && let Some(&object) = open_objects.last()
                         {
@@ -297,20 +341,16 @@ impl<'a> SplitText<'a> {
                 break;
             }
 
+            if let Some(start) = block_start {
+                self.check_block_part(index, start, budget)?;
+                continue;
+            }
             let inserted = &mut self.inserted[index];
             match lexer.string {
                 None if dialect == Dialect::GraphQl => {
                     self.check_operand(index, Language::GraphQl, budget)?;
                 }
                 None => self.check_json_value(index, dialect, budget)?,
-                // In a block string, `\"""` is an escape, even after another backslash.
-                Some(_)
-                    if dialect == Dialect::GraphQl
-                        && self.own[index + 1].starts_with(r#"""""#)
-                        && inserted.text.ends_with(['"', '\\']) =>
-                {
-                    return Err(inserted.violation(RenderFault::ChangesStatement));
-                }
                 Some(encoding) if is_plain(&inserted.text, encoding, budget)? => {}
                 Some(Encoding::SingleQuoted)
                     if inserted.has_only_doubled_apostrophes(budget)? => {}
@@ -330,6 +370,27 @@ impl<'a> SplitText<'a> {
         }
         let has_lists = false;
         self.check_names(&names, json_name, has_lists, budget)
+    }
+
+    /// Checks an insertion in a block string of GraphQL, whose only escape is `\"""`.
+    fn check_block_part(
+        &self,
+        index: usize,
+        start: Place,
+        budget: &mut Budget,
+    ) -> Result<(), Violation> {
+        let inserted = &self.inserted[index];
+        let text = &*inserted.text;
+        budget.pay(text.len() * SCAN_STEPS)?;
+        let before = &self.own[index][if start.index == index { start.offset } else { 0 }..];
+        let after = self.own[index + 1];
+        if text.contains(BLOCK_QUOTES)
+            || (before.ends_with('"') && text.starts_with('"'))
+            || (text.ends_with(['"', '\\']) && (after.is_empty() || after.starts_with('"')))
+        {
+            return Err(inserted.violation(RenderFault::ChangesStatement));
+        }
+        Ok(())
     }
 
     /// Checks an insertion that is outside the strings of a JSON text.
@@ -365,12 +426,33 @@ impl<'a> SplitText<'a> {
         // The content of each string or quoted name, and its quote.
         let mut strings: Vec<(Range<Place>, u8)> = Vec::new();
         let end = self.end();
+        let mut names = SqlNames::default();
+        // The text outside strings and comments that `names` has not read yet.
+        let mut code = String::new();
 
-        for index in 0..self.own.len() {
+        'statement: for index in 0..self.own.len() {
             let mut previous = 0;
             for (offset, byte) in self.own[index].bytes().enumerate() {
                 let here = Place { index, offset };
                 let next = context.after(previous, byte);
+                match (context, next) {
+                    (SqlContext::Code, SqlContext::LineComment | SqlContext::BlockComment) => {
+                        code.pop();
+                        code.push(' ');
+                    }
+                    (SqlContext::Code, _) => code.push(char::from(byte)),
+                    _ => {}
+                }
+                if context == SqlContext::Code
+                    && previous.is_ascii_whitespace()
+                    && begins_json_format(&self.own[index].as_bytes()[offset..])
+                {
+                    names.read(&std::mem::take(&mut code));
+                    if names.follows_target() {
+                        self.protect_json(here..end, Dialect::Json, budget)?;
+                        break 'statement;
+                    }
+                }
                 match (context, next, strings.last_mut()) {
                     (SqlContext::Quoted(_), SqlContext::Code, Some((last, _))) => last.end = here,
                     // After `''`, the string goes on.
@@ -388,7 +470,13 @@ impl<'a> SplitText<'a> {
             }
             let Some(inserted) = self.inserted.get(index) else { break };
             match context {
-                SqlContext::Code => self.check_operand(index, Language::Sql, budget)?,
+                SqlContext::Code => {
+                    names.read(&std::mem::replace(&mut code, "0".to_owned()));
+                    budget.pay(inserted.text.len() * SCAN_STEPS)?;
+                    if !names.allows(self.own[index], &inserted.text, self.own[index + 1]) {
+                        self.check_operand(index, Language::Sql, budget)?;
+                    }
+                }
                 SqlContext::Quoted(_) => {}
                 SqlContext::LineComment | SqlContext::BlockComment => {
                     budget.pay(inserted.text.len())?;
@@ -440,7 +528,8 @@ impl<'a> SplitText<'a> {
                     let place = parameter_start..equals_sign.unwrap_or(here);
                     budget.push(&mut names, Name { object: 0, place })?;
                     if let Some(sign) = equals_sign.take() {
-                        self.protect_embedded(sign.next()..here, Encoding::Form, budget)?;
+                        let (value, is_named_sql) = (sign.next()..here, false);
+                        self.protect_embedded(value, Encoding::Form, is_named_sql, budget)?;
                     }
                     parameter_start = here.next();
                 }
@@ -472,6 +561,7 @@ impl<'a> SplitText<'a> {
         &mut self,
         place: Range<Place>,
         encoding: Encoding,
+        is_named_sql: bool,
         budget: &mut Budget,
     ) -> Result<(), Violation> {
         let indexes = place.start.index..place.end.index;
@@ -480,7 +570,7 @@ impl<'a> SplitText<'a> {
         }
         // A form may have encoded the bracket.
         let may_have_bracket = |own: &str| own.bytes().any(|byte| b"{[%".contains(&byte));
-        let may_be_sql = self.own_parts(&place).next().is_some_and(may_begin_sql);
+        let may_be_sql = is_named_sql || self.own_parts(&place).next().is_some_and(may_begin_sql);
         if !may_be_sql && !self.own_parts(&place).any(may_have_bracket) {
             return Ok(());
         }
@@ -508,6 +598,7 @@ impl<'a> SplitText<'a> {
             own: own.iter().map(String::as_str).collect(),
             inserted: inserted.collect(),
             depth: self.depth + 1,
+            is_named_sql,
         };
         inner.protect(Recipient::Client, budget)?;
         for (outer, inner) in self.inserted[indexes].iter_mut().zip(inner.inserted) {
