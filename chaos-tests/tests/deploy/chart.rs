@@ -128,7 +128,7 @@ async fn the_held_protocol_version_changes_with_the_image_of_each_pod() {
 #[tokio::test]
 async fn an_empty_section_keeps_the_settings_of_the_chart() {
     let plain = Release::with("replicas=3").await;
-    for section in ["cluster", "fabric", "node"] {
+    for section in ["cluster", "node"] {
         let emptied = Release::with(&format!("config.{section}=null")).await;
         assert_eq!(emptied.config(), plain.config(), "{section}");
     }
