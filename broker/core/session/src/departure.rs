@@ -8,6 +8,8 @@
 //! 2. Meanwhile, it rejects a further such post, and all later posts to keep their order. Their
 //!    senders repeat them at the new owner.
 //! 3. The new owner keeps such callers until the client has resumed.
+//!
+//! Step 3 also applies if a client loses a socket that another node has relayed.
 
 use std::mem;
 use std::time::Instant;

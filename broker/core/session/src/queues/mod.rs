@@ -218,16 +218,20 @@ impl<R> Queues<R> {
     /// Empties the outbox because the socket is gone. The numbered messages are kept, so the client
     /// may still get them when it resumes.
     pub(crate) fn suspend(&mut self, now: Instant, out: &mut Effects<R>) {
+        let callers = self.outbox.close().map(|(caller, _)| caller);
         if let SessionRole::Owner(owner) = &mut self.role {
             owner.suspended_at.get_or_insert(now);
-            owner.relay = None;
+            // A node that shuts down ends its relays, and their clients resume at once.
+            owner.expects_client |= owner.relay.take().is_some();
             owner.awaits_socket = false;
             owner.unwritten.discard(OutboxPosition::MAX);
+            if owner.expects_client {
+                // `Answered` covers each progress for which a caller can wait.
+                owner.early_callers.extend(callers.map(|caller| (Progress::Answered, caller)));
+                return;
+            }
         }
-        out.respond_to_all(
-            self.outbox.close().map(|(caller, _)| caller),
-            Err(DeliverError::Unknown),
-        );
+        out.respond_to_all(callers, Err(DeliverError::Unknown));
     }
 
     // ---- the end ----

@@ -77,9 +77,9 @@ pub(crate) struct Owner<R> {
     /// When a swap has brought the connection to this node.
     pub(crate) swapped_at: Option<Instant>,
     pub(crate) departure: Departure,
-    /// Whether the client has not resumed yet since this node has taken the connection over.
+    /// Whether the client has not resumed yet since a takeover, or since the end of its relay.
     pub(crate) expects_client: bool,
-    /// The callers that began to wait while this node expected the client.
+    /// The callers that wait until the expected client has resumed.
     pub(crate) early_callers: Vec<(Progress, R)>,
 }
 
