@@ -397,3 +397,16 @@ fn a_client_that_repeats_one_request_without_reading_cannot_grow_its_outbox() {
     }
     assert!(session.queues.outbox.len() <= 1000, "{} answers wait", session.queues.outbox.len());
 }
+
+#[test]
+fn a_publish_that_waits_does_not_prolong_a_departure() {
+    let (mut session, mut out) = (reliable(), Effects::default());
+    let mut publish = |session: &mut Session<Caller>, caller| {
+        assert_eq!(post(session, 1), Ok(()));
+        session.wait(session.last_queued(), Progress::Answered, caller, &mut out);
+        responses(&mut out)
+    };
+    assert_eq!(publish(&mut session, "before"), []);
+    assert!(session.begin_departure());
+    assert_eq!(publish(&mut session, "during"), [("during", Err(DeliverError::Unknown))]);
+}

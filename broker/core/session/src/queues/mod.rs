@@ -32,7 +32,7 @@ use crate::messages::budget::{
     Budget, Charge, ClientBacklog, PayloadShare, SlowClientPolicy, cost,
 };
 use crate::messages::outgoing::WhenFull;
-use crate::queues::owner::{NewMessage, Owner, Queued};
+use crate::queues::owner::{Departure, NewMessage, Owner, Queued};
 use crate::record::Record;
 
 /// The outbound queues of one session. `R` identifies a caller that waits.
@@ -188,6 +188,13 @@ impl<R> Queues<R> {
         out: &mut Effects<R>,
     ) {
         match (queued, &mut self.role) {
+            // Only a publish gets here. If it could wait, overlapping ones would delay the move for
+            // ever.
+            (_, SessionRole::Owner(owner))
+                if owner.departure != Departure::None && progress != Progress::Accepted =>
+            {
+                out.respond(caller, Err(DeliverError::Unknown));
+            }
             (Queued::At(position), _) => {
                 out.respond_when(&mut self.outbox, position, progress, caller);
                 out.wakes = true;
