@@ -215,9 +215,12 @@ type RestoredStage struct {
 	History []*StageChange `protobuf:"bytes,2,rep,name=history,proto3" json:"history,omitempty"`
 	// Whether the stage had its name before any API from a file. If this field is present, and `behind_file` is not set, the
 	// API takes its ID back from a file of `api_files`.
-	IsFirst       *bool `protobuf:"varint,3,opt,name=is_first,json=isFirst,proto3,oneof" json:"is_first,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	IsFirst *bool `protobuf:"varint,3,opt,name=is_first,json=isFirst,proto3,oneof" json:"is_first,omitempty"`
+	// Keeps the stage `$restore`, with which the restore of a new API begins. Until `RemoveStage` removes it, the API's short
+	// hub URL responds with 503, instead of leading to a stage that is back earlier than the others.
+	KeepPlaceholder bool `protobuf:"varint,4,opt,name=keep_placeholder,json=keepPlaceholder,proto3" json:"keep_placeholder,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RestoredStage) Reset() {
@@ -267,6 +270,13 @@ func (x *RestoredStage) GetHistory() []*StageChange {
 func (x *RestoredStage) GetIsFirst() bool {
 	if x != nil && x.IsFirst != nil {
 		return *x.IsFirst
+	}
+	return false
+}
+
+func (x *RestoredStage) GetKeepPlaceholder() bool {
+	if x != nil {
+		return x.KeepPlaceholder
 	}
 	return false
 }
@@ -1493,11 +1503,12 @@ const file_posthorn_v1_deployment_service_proto_rawDesc = "" +
 	"behindFile\x124\n" +
 	"\arestore\x18\v \x01(\v2\x1a.posthorn.v1.RestoredStageR\arestore\x12#\n" +
 	"\rpromoted_from\x18\f \x01(\tR\fpromotedFromB\b\n" +
-	"\x06source\"\xb3\x01\n" +
+	"\x06source\"\xde\x01\n" +
 	"\rRestoredStage\x12A\n" +
 	"\vdeployments\x18\x01 \x03(\v2\x1f.posthorn.v1.RestoredDeploymentR\vdeployments\x122\n" +
 	"\ahistory\x18\x02 \x03(\v2\x18.posthorn.v1.StageChangeR\ahistory\x12\x1e\n" +
-	"\bis_first\x18\x03 \x01(\bH\x00R\aisFirst\x88\x01\x01B\v\n" +
+	"\bis_first\x18\x03 \x01(\bH\x00R\aisFirst\x88\x01\x01\x12)\n" +
+	"\x10keep_placeholder\x18\x04 \x01(\bR\x0fkeepPlaceholderB\v\n" +
 	"\t_is_first\"\x89\x01\n" +
 	"\x12RestoredDeployment\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x16\n" +

@@ -139,7 +139,12 @@ impl DeployRequest {
         let mut after = before.clone();
         after.extend(self.deploy.stages.iter().filter_map(|name| stage_definition(name, new)));
         let mut review = Review::of(id, &before, &after);
-        after.remove(PLACEHOLDER_STAGE);
+        if after.remove(PLACEHOLDER_STAGE).is_some() && self.restore.is_none() {
+            review.warnings.push(format!(
+                "the hub's URL /client/hubs/{id} responds with 503 until you finish the restore, or \
+                 run `posthorn apis remove '{id}/{PLACEHOLDER_STAGE}'`"
+            ));
+        }
 
         if self.reclaims_id() && config.has_file_for(id) {
             review.warnings.push(format!(

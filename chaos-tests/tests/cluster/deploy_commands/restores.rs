@@ -84,6 +84,12 @@ async fn no_stage_gets_the_short_url_of_a_hub_because_another_is_not_back_yet() 
             assert_eq!(hub_status(&cluster, "chat").await, 503);
         }
 
+        // A scheduled export knows nothing of the missing stage.
+        succeed(&cluster, "apis export --output half.json").await;
+        assert!(read_export(&cluster, "half.json")["omissions"][0].is_string());
+        succeed(&cluster, "apis restore half.json").await;
+        assert_eq!(hub_status(&cluster, "chat").await, 503);
+
         succeed(&cluster, "apis restore all.json").await;
         assert_eq!(hub_status(&cluster, "chat").await, status);
         assert_eq!(Deployer::at(&cluster, 0).await.api("chat").await.stages.len(), 2);
@@ -130,6 +136,7 @@ async fn one_api_is_restored_alone_from_the_newest_export_that_has_it() {
         deployer.deploy("news", &saying(word)).await;
         succeed(&cluster, &format!("apis export --output {word}.json")).await;
     }
+    succeed(&cluster, "bans block --api-id news --stage prod --user late").await;
     succeed(&cluster, "apis remove news/prod").await;
     succeed(&cluster, "apis export --output three.json").await;
 
@@ -138,7 +145,7 @@ async fn one_api_is_restored_alone_from_the_newest_export_that_has_it() {
     assert!(mistyped.code == 2 && mistyped.stderr.contains("--api-id"), "{mistyped:?}");
     let restored =
         succeed(&cluster, "apis restore three.json two.json one.json --api-id news").await;
-    assert!(restored.stdout.contains("\n1 ban in effect\n"), "{restored:?}");
+    assert!(restored.stdout.contains("\n2 bans in effect\n"), "{restored:?}");
     assert_eq!(ask(&cluster, 0, "/news/prod").await, "two");
     assert_eq!(ask(&cluster, 0, "/chat/prod").await, "503");
     assert!(has_ban(&cluster, "ann").await && !has_ban(&cluster, "eve").await);
@@ -188,8 +195,14 @@ async fn the_newest_of_several_exports_and_disks_is_chosen_by_its_term_first() {
     // A team has deployed from git, and a scheduled export has run, before the restore.
     Deployer::at(&cluster, 0).await.deploy("news", &saying("git")).await;
     succeed(&cluster, "apis export --output after.json").await;
-    let late = succeed(&cluster, "apis restore new.json after.json").await;
-    assert!(late.stderr.contains("new.json has stages that the newest export lacks: chat/prod"));
+    let late = run(&cluster, OPERATOR, "apis restore old.json new.json after.json").await;
+    assert!(late.code == 2 && late.stderr.contains("after a loss, name only new.json"), "{late:?}");
+
+    // That cluster is lost too, before anyone has restored the first one.
+    lose_disk(&mut cluster).await;
+    let last = succeed(&cluster, "apis restore new.json after.json empty").await;
+    assert!(last.stderr.contains("lacks parts of new.json: chat/prod"), "{last:?}");
+    assert!(last.stderr.contains("empty is skipped"), "{last:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -142,9 +142,10 @@ fn is_exported(stage: &DeployedStage) -> bool {
 fn unfinished_restores(id: &str, api: &DeployedApi) -> Vec<String> {
     let mut sentences = Vec::new();
     for (name, stage) in &api.stages {
-        // The placeholder matters only while it stands for the whole API.
         let subject = match &**name {
             _ if !stage.is_restoring => continue,
+            // Beside a stage in service, the placeholder waits for one that has not come back.
+            PLACEHOLDER_STAGE if api.stages.values().any(is_exported) => format!("a stage of {id}"),
             PLACEHOLDER_STAGE if api.stages.len() > 1 => continue,
             PLACEHOLDER_STAGE => id.to_owned(),
             name => format!("{id}/{name}"),

@@ -15,6 +15,7 @@ use crate::cli::deployments::arguments::RestoreArguments;
 use crate::cli::deployments::service::DeploymentClient;
 use crate::cli::deployments::{fail, invalid_file, warn};
 
+const NOTHING_TO_RESTORE: &str = "has no stage and no ban of an earlier cluster";
 const USE_ANOTHER_NODE: &str =
     "run the command at a node whose disk has survived, or restore the file of an export";
 
@@ -54,6 +55,8 @@ impl<'a> Sources<'a> {
         for data_dir in files.iter().filter(|path| path.is_dir()) {
             if let Some(export) = read_latest_generation(data_dir, cluster).await? {
                 self.add(data_dir, export)?;
+            } else if files.len() > 1 {
+                warn(&format!("{} is skipped: it {NOTHING_TO_RESTORE}", data_dir.display()));
             }
         }
 
@@ -72,12 +75,21 @@ impl<'a> Sources<'a> {
         });
         let Some((index, _)) = newest else {
             let names: Vec<_> = files.iter().map(|path| path.display().to_string()).collect();
-            let message =
-                format!("{}: has no stage and no ban of an earlier cluster", names.join(", "));
+            let message = format!("{}: {NOTHING_TO_RESTORE}", names.join(", "));
             return Err(fail(Exit::Usage, &message, Some(USE_ANOTHER_NODE)));
         };
 
-        let (path, export) = candidates.swap_remove(index);
+        let (path, mut export) = candidates.swap_remove(index);
+        if export.cluster_id() == cluster_id(cluster) {
+            reject_earlier_cluster(path, &export, &candidates)?;
+        }
+        // An older export has won, because the API was removed since. Its bans may have changed.
+        for (_, other) in &mut candidates {
+            let is_same_cluster = other.cluster_id() == export.cluster_id();
+            if is_same_cluster && other.omissions.is_empty() && other.compare_age(&export).is_gt() {
+                export.bans = std::mem::take(&mut other.bans);
+            }
+        }
         if let Some(api_id) = api_id
             && export.is_empty()
         {
@@ -124,19 +136,42 @@ fn are_unrelated(left: &Export, right: &Export) -> bool {
         || (have_cells && left.cell != right.cell)
 }
 
-/// Warns about the stages of other exports that `chosen` may lack although nobody has removed
-/// them: because it is incomplete, or of a later cluster.
+/// Fails if an export of an earlier cluster is named beside `own`, which is of the running one.
+/// Only the user knows whether the earlier cluster has been restored since its loss.
+fn reject_earlier_cluster(
+    path: &Path,
+    own: &Export,
+    others: &[(&Path, Export)],
+) -> Result<(), Exit> {
+    let earlier = others
+        .iter()
+        .filter(|(_, other)| other.cluster_id() != own.cluster_id() && !other.is_empty())
+        .max_by(|(_, left), (_, right)| left.compare_age(right));
+    let Some((earlier, _)) = earlier else { return Ok(()) };
+    let (path, earlier) = (path.display(), earlier.display());
+    let message = format!("{path} is of the running cluster, but {earlier} is of an earlier one");
+    let remedy = format!("after a loss, name only {earlier}. To undo a removal, name only {path}");
+    Err(fail(Exit::Usage, &message, Some(&remedy)))
+}
+
+/// Warns about the stages and bans of other exports that `chosen` may lack although nobody has
+/// removed them: because it is incomplete, or of a later cluster.
 fn warn_of_other_stages(chosen: &Export, others: &[(&Path, Export)]) {
     let mut known: BTreeSet<_> = chosen.stages.iter().map(path_of).collect();
+    let mut known_bans: BTreeSet<_> = chosen.bans.iter().map(|ban| format!("{ban:?}")).collect();
     for (path, other) in others {
         if other.cluster_id() == chosen.cluster_id() && chosen.omissions.is_empty() {
             continue;
         }
         let mut missing: Vec<_> = other.stages.iter().map(path_of).collect();
         missing.retain(|stage| known.insert(stage.clone()));
+        let bans = other.bans.iter().filter(|ban| known_bans.insert(format!("{ban:?}"))).count();
+        if bans > 0 {
+            missing.push(format!("{bans} of its bans"));
+        }
         if !missing.is_empty() {
             warn(&format!(
-                "{} has stages that the newest export lacks: {}. If you need them, restore it, too",
+                "the newest export lacks parts of {}: {}. If you need them, restore it, too",
                 path.display(),
                 missing.join(", ")
             ));

@@ -291,7 +291,8 @@ impl<'a> StageRestorer<'a> {
             return Ok(());
         }
         let is_first = self.is_first(exported);
-        let keep_placeholder = self.export.short_hub_contest(&exported.api_id).is_some();
+        // The placeholder may wait for a stage of another export. `release_short_url` decides.
+        let keep_placeholder = true;
         let request = DeployRequest {
             api_id: exported.api_id.clone(),
             source: Some(Source::Deployment(existing.deployment)),
