@@ -21,7 +21,9 @@ pub(super) fn expand(template: &mut Value) {
         resources.values_mut().filter(|resource| resource["Type"] == "AWS::Serverless::Function");
     for function in functions {
         let mut properties = function_globals.clone();
-        merge(&mut properties, &function["Properties"]);
+        if let Some(own) = function.get("Properties") {
+            merge(&mut properties, own);
+        }
         function["Properties"] = properties;
     }
 
