@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use posthorn_types::json::tree;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::api::api_file::RawApiFile;
 use crate::api::read_schema;
@@ -215,10 +215,10 @@ impl Document {
         self.stored_api()["stages"].get(stage)
     }
 
-    /// A copy with other `stages`, which are in their stored form. `None` if the API is no object.
-    pub(super) fn with_stages(&self, stages: Map<String, Value>) -> Option<Document> {
-        let mut api = self.stored_api().clone();
-        api.as_object_mut()?.insert("stages".to_owned(), Value::Object(stages));
+    /// A copy in which `edit` has changed the API's stored form. `None` if the API is no object.
+    pub(super) fn edited(&self, edit: impl FnOnce(&mut Value)) -> Option<Document> {
+        let mut api = Value::Object(self.stored_api().as_object()?.clone());
+        edit(&mut api);
         let unmigrated = migration::migrate(&mut api).map(Arc::new);
         Some(Document { id: self.id.clone(), api, unmigrated })
     }

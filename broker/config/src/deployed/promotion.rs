@@ -6,8 +6,9 @@
 //! was also deployed to the source. It gets the settings of the promoted version of that file.
 //! A return to an older version must be forced.
 //!
-//! Invariant: a document that a promotion creates names only the targets, and a draft of the
-//! console only its own stage. So their settings are never mistaken for those of a shared file.
+//! Invariant: a draft of the console names only its own stage, and a document that a promotion
+//! creates names only the targets. If these are several, it has the tag [`COPY_TAG`]. So their
+//! settings are never mistaken for those of a shared file.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +16,9 @@ use serde_json::{Map, Value};
 
 use crate::deployed::document::Document;
 use crate::deployed::review::Review;
+
+/// The tag of an API whose stages have their own settings, although one document names them all.
+const COPY_TAG: &str = "posthorn:promoted";
 
 /// The documents that a promotion depends on.
 pub struct Promotion<'a> {
@@ -44,7 +48,7 @@ impl Promotion<'_> {
         for (target, current) in self.targets {
             let own = current.as_ref().and_then(|current| current.stored_settings(target));
             let settings = match (own, self.document.stored_settings(target)) {
-                (Some(own), Some(listed)) if own != listed => {
+                (Some(own), Some(listed)) if own != listed && is_shared_file(self.document) => {
                     Some(self.choose(target, own, listed, &mut review))
                 }
                 (None, None) => self.copy_from_source(target, &mut review),
@@ -58,8 +62,17 @@ impl Promotion<'_> {
 
         let is_listed =
             stages.iter().all(|(name, own)| self.document.stored_settings(name) == Some(own));
-        let copy = if is_listed { None } else { self.document.with_stages(stages) };
+        let copy = if is_listed { None } else { self.copy_with(stages) };
         Promoted { copy, review }
+    }
+
+    fn copy_with(&self, stages: Map<String, Value>) -> Option<Document> {
+        self.document.edited(|api| {
+            if stages.len() > 1 {
+                api["tags"][COPY_TAG] = "true".into();
+            }
+            api["stages"] = Value::Object(stages);
+        })
     }
 
     /// Chooses between the settings that `target` has, and others that the document lists for it.
@@ -85,13 +98,10 @@ impl Promotion<'_> {
         listed
     }
 
-    /// Returns the number of the source's latest version of the promoted file that has these
-    /// settings for `target`. A document counts as a version if it names all stages of the file.
+    /// Returns the number of the source's latest file that has these settings for `target`.
     fn latest_version_with(&self, target: &str, settings: &Value) -> Option<u64> {
-        let names = self.document.stages();
         let (number, _) = self.source_history.iter().rfind(|(_, version)| {
-            version.stored_settings(target) == Some(settings)
-                && names.iter().all(|name| version.stored_settings(name).is_some())
+            is_shared_file(version) && version.stored_settings(target) == Some(settings)
         })?;
         Some(*number)
     }
@@ -102,6 +112,10 @@ impl Promotion<'_> {
         review.warnings.push(format!("the new stage `{target}` gets the settings of `{source}`"));
         Some(settings)
     }
+}
+
+fn is_shared_file(document: &Document) -> bool {
+    document.api()["tags"].get(COPY_TAG).is_none()
 }
 
 #[cfg(test)]
@@ -176,9 +190,28 @@ mod tests {
 
     #[test]
     fn a_promotion_to_several_stages_is_no_version_of_the_file() {
-        let both = json!({ "dev": limit(1), "prod": limit(77) });
-        let kept = json!({ "prod": limit(77) });
-        assert_eq!(promote(&[both.clone(), file(10)], Some(&both)), (Some(kept), 1));
+        let own = |name: &'static str, max| (name, Some(document(&json!({ name: limit(max) }))));
+        let promote_last = |history: &BTreeMap<u64, Document>, targets: &[_]| {
+            let (&number, document) = history.last_key_value().unwrap();
+            let source = Some("dev");
+            Promotion { number, document, source, source_history: history, targets }.decide()
+        };
+        let fix = BTreeMap::from([(1, document(&json!({ "fix": limit(3) })))]);
+        let both = promote_last(&fix, &[own("dev", 1), own("prod", 77)]).copy.unwrap();
+        let prod_after = |dev: [Document; 2], prod| {
+            let copy = promote_last(&(1..).zip(dev).collect(), &[own("prod", prod)]).copy.unwrap();
+            copy.api()["stages"].clone()
+        };
+
+        let file = document(&json!({ "dev": limit(1), "prod": limit(10) }));
+        assert_eq!(prod_after([both.clone(), file.clone()], 77), json!({ "prod": limit(77) }));
+        assert_eq!(prod_after([file, both], 10), json!({ "prod": limit(10) }));
+    }
+
+    #[test]
+    fn a_stage_follows_a_file_that_has_gained_a_stage() {
+        let first = json!({ "dev": limit(1), "prod": limit(10) });
+        assert_eq!(promote(&[first.clone(), file(20)], Some(&first)), (None, 0));
     }
 
     #[test]
