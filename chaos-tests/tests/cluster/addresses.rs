@@ -95,4 +95,12 @@ async fn backends_find_stages_as_clients_do(cluster: &Cluster, backend: &Backend
             assert_eq!(client.text().await, "hello");
         }
     }
+
+    // A mapping without a key does not hide the connections of the host's other APIs.
+    let mut other = Client::connect_at(edge, "ws://ws.example.test/v1/beta").await.unwrap();
+    let event = backend.event().await;
+    let id = event["requestContext"]["connectionId"].as_str().unwrap();
+    let api = ManagementClient::new(api).as_host("ws.example.test");
+    assert_eq!(api.post(&format!("/@connections/{id}"), b"hello").await.status, 200);
+    assert_eq!(other.text().await, "hello");
 }

@@ -56,7 +56,7 @@ async fn the_connection_selects_the_stage_if_the_path_has_none() {
         assert_eq!(at.clone().with_token("orders").post(&path, b"other team").await.status, 410);
         let caller = at.clone().with_token(token);
         let other_host = caller.clone().as_host("solo.execute-api.eu-west-1.amazonaws.com");
-        assert_ne!(other_host.post(&path, b"other host").await.status, 200);
+        assert_eq!(other_host.post(&path, b"other host").await.status, 403);
         assert_eq!(caller.post("/@groups/room", b"no stage").await.status, 404);
 
         assert_eq!(caller.post(&path, b"hello").await.status, 200);

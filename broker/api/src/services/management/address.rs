@@ -44,10 +44,22 @@ impl<'a> BackendAddress<'a> {
     ///
     /// Functions for API Gateway leave out the stage at every host except Amazon's own.
     pub(super) fn widen_if_empty(&mut self, caller: &Caller) {
-        if self.is_empty() && self.candidates.is_empty() {
-            self.candidates = self.known.stages.addresses.stages_at(self.host);
-            self.candidates.retain(|target| has_any_permission(caller, &target.api, &target.stage));
+        if !self.is_empty() {
+            return;
         }
+        let mut permitted = self.known.stages.addresses.stages_at(self.host);
+        permitted.retain(|target| has_any_permission(caller, &target.api, &target.stage));
+        if !permitted.is_empty() {
+            self.candidates = permitted;
+        }
+    }
+
+    /// Whether a connection within `permitted` is open, but its API is not among the candidates.
+    pub(super) fn misses(&self, id: ConnectionId, permitted: &Scope) -> bool {
+        self.engine.calls.stage_of(id).is_some_and(|Target { api, stage }| {
+            permitted.covers_stage(&api, &stage)
+                && self.candidates.iter().all(|candidate| candidate.api != api)
+        })
     }
 
     pub(super) fn is_empty(&self) -> bool {

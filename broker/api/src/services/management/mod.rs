@@ -328,7 +328,7 @@ impl ManagementApi {
         let stages = self.engine.stages();
         let wrong = WrongAddress::new(&stages, request_host(head), &target.prefix, None);
         let misdirected = MisdirectedCall::new(&stages, wrong, caller);
-        let is_shared = address.is_shared();
+        let is_shared = address.is_shared() && !address.is_empty();
         let cause =
             if is_shared { "several APIs have a stage of this name" } else { misdirected.cause() };
         let advice = format!("{cause}. Use {}{}", misdirected.endpoint(), target.resource.route());
@@ -399,13 +399,19 @@ impl ManagementApi {
         // With such an address, `respond` could not choose the stage for the access log.
         if address.is_shared() || address.is_empty() {
             let stage = stage.or_else(|| self.stage_for_log(&permitted_stages, id));
-            *logged_call = stage.and_then(|stage| LoggedCall::new(stage, id, head));
+            if let Some(stage) = stage {
+                *logged_call = LoggedCall::new(stage, id, head);
+            }
         }
         // The connection may only seem gone, because this node does not serve its stage yet.
         if let Err(ManagementRejection::Undelivered(DeliverError::Gone)) = outcome {
+            let is_at_other_host = address.is_empty() && address.misses(id, &caller_scope);
             let gone =
                 address.confirm_gone(caller, caller_scope, id, Instant::now() + self.timeout);
             Box::pin(gone).await.map_err(ManagementRejection::from_address_error)?;
+            if is_at_other_host {
+                return Err(self.reject_address(address, head, target, caller));
+            }
         }
 
         if let Some(post) = post {
