@@ -80,7 +80,9 @@ impl RawApi {
                 let ids = connect.authorizer_ids.iter().enumerate();
                 let alternatives =
                     ids.map(|(index, id)| find(&format!("authorizer_ids[{index}]"), id));
-                alternatives.collect::<Option<_>>().map(Authorization::Any)
+                let alternatives: Vec<_> = alternatives.collect::<Option<_>>()?;
+                warn_of_shared_user_ids(&alternatives, findings);
+                Some(Authorization::Any(alternatives))
             }
             // `check_authorization` has already reported a CUSTOM or JWT without an authorizer.
             (AuthorizationType::None, _) | (_, None) => Some(Authorization::None),
@@ -136,6 +138,24 @@ impl RawApi {
             let message = "checks no client: name it in the authorizer_id of the route $connect, or remove it";
             findings.warn(Fault::new(format!("authorizers.{id}"), message));
         }
+    }
+}
+
+/// Warns if the same `sub` of two issuers would be one user, and the API does not say that this is
+/// meant. Only its author can know whether the issuers share their users.
+fn warn_of_shared_user_ids(alternatives: &[Authorization], findings: &ScopedFindings<'_>) {
+    let mut issuers = alternatives.iter().filter_map(|alternative| match alternative {
+        Authorization::Jwt(login) if login.jwt.rules.user_claim.is_none() => {
+            Some(&login.jwt.rules.issuer)
+        }
+        _ => None,
+    });
+    let first = issuers.next();
+    if issuers.any(|other| Some(other) != first) {
+        let message = "has several issuers, and clients with the same `sub` get each other's \
+            private messages: set each `user_claim` to a claim that is unique among all issuers. \
+            That may be `sub`";
+        findings.warn(Fault::new("routes.$connect.authorizer_ids", message));
     }
 }
 

@@ -43,6 +43,14 @@ scopes that one of two authorizers would ignore:
     routes: { $connect: { authorizer_ids: [j, a], authorization_scopes: [s] } }
     stages: *plain
   errors: ["authorization_scopes: requires that the route has only authorizers of the type JWT"]
+two issuers whose users may have the same ID:
+  api:
+    authorizers:
+      j: { jwt_configuration: { issuer: i, audience: [a], jwks_uri: "https://a.test/" } }
+      k: { jwt_configuration: { issuer: k, audience: [a], jwks_uri: "https://b.test/" } }
+    routes: { $connect: { authorizer_ids: [j, k] } }
+    stages: *plain
+  warnings: ["authorizer_ids: has several issuers"]
 scopes of a route and of its authorizer:
   api:
     authorizers: { j: { authorization_scopes: [t], jwt_configuration: { issuer: i, audience: [a], jwks_uri: "https://a.test/" } } }
