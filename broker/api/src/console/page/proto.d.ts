@@ -668,6 +668,7 @@ export interface RestoredStage {
   deployments: RestoredDeployment[];
   history: StageChange[];
   isFirst?: boolean;
+  keepPlaceholder: boolean;
 }
 
 export interface RestoredDeployment {
