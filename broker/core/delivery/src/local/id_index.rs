@@ -4,8 +4,9 @@
 //! all its members. So a topic gets an index when it is listed, and loses it after the lists have
 //! stopped. Other topics pay nothing for it.
 //!
-//! Invariant: once an index is complete, it has exactly the members of its topic. Checked by
-//! `pages_follow_joins_and_leaves` in `publish/page_window`.
+//! Invariant: once an index is complete, it has exactly the members of its topic.
+//!
+//! Checked by `pages_follow_joins_and_leaves`.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
