@@ -5,7 +5,16 @@ use crate::values::json_lexer::{JsonLexer, Token};
 use crate::values::shapes::{is_graphql, is_sql};
 
 /// The names of members that hold a query, in any case. One named `sql` is always protected.
-const NAMES: [&str; 3] = ["query", "queryString", "statement"];
+const NAMES: [&str; 8] = [
+    "query",
+    "queryString",
+    "statement",
+    "ConditionExpression",
+    "FilterExpression",
+    "KeyConditionExpression",
+    "ProjectionExpression",
+    "UpdateExpression",
+];
 
 /// The text of all branches of a template, with `0` for each reference.
 #[derive(Default)]

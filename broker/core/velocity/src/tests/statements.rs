@@ -207,9 +207,11 @@ fn a_statement_in_an_override_is_escaped_once() {
 
 #[test]
 fn a_value_in_a_query_of_an_unknown_language_is_a_flaw() {
-    for template in
-        [r#"{"query": "owner:ann AND $a"}"#, r##"{"statement" : "#if($a)RUN f('$a', $b)#end"}"##]
-    {
+    for template in [
+        r#"{"query": "owner:ann AND $a"}"#,
+        r##"{"statement" : "#if($a)RUN f('$a', $b)#end"}"##,
+        r#"{"UpdateExpression": "SET $a = :v"}"#,
+    ] {
         assert_eq!(flaws(template), [FlawKind::UnknownQuery], "{template}");
     }
     for template in [
