@@ -201,7 +201,7 @@ impl Node {
         };
         let consensus = started.consensus.clone();
         let services = Services::new(consensus, fabric.clone(), stages, load, metrics);
-        let engine = Engine::new(services, &config.edge, limits);
+        let engine = Engine::new(services, &config.edge, limits, config.drain.close_frame());
         engine.cells.configure(load_cell(&config)?.as_ref());
 
         save_definitions(&config);

@@ -367,6 +367,7 @@ mod tests {
                 key_bytes_max: 0,
                 streams_max: 0,
             },
+            config.drain.close_frame(),
         );
         fabric.serve(started.service.clone(), engine.peers.clone()).unwrap();
         // The tasks end with the test's runtime.

@@ -25,6 +25,9 @@ use crate::relay::SOCKET_HANDOVER_MAX;
 /// How often a connection checks, after a swap, that the relayed socket still exists.
 const RELAY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// How long a node that shuts down waits for a client to resume, if callers need its confirmation.
+const RESUME_WAIT_MAX: Duration = Duration::from_secs(5);
+
 /// Everything that can happen to a suspended connection.
 enum SuspensionEvent {
     /// The client has reconnected, and the task of its new socket asks for the connection.
@@ -46,6 +49,7 @@ pub(super) async fn wait(mut guard: ConnectionGuard, mut stage_permit: Option<Co
 
     let _suspended = GaugeGuard::new(&guard.engine.metrics().edge.suspended);
     guard.suspend();
+    let mut hand_over_by = None;
     loop {
         while let Some(action) = guard.machine.poll_action() {
             match action {
@@ -59,15 +63,16 @@ pub(super) async fn wait(mut guard: ConnectionGuard, mut stage_permit: Option<Co
         }
 
         if guard.engine.is_leaving() {
-            if guard.engine.clients.hand_over(&guard.handle).await {
-                guard.machine.close(Instant::now(), CloseCause::Moved);
-            } else {
-                give_up(&mut guard);
+            let now = Instant::now();
+            let is_overdue = *hand_over_by.get_or_insert(now + RESUME_WAIT_MAX) <= now;
+            let must_wait = guard.handle.with(|session, _| session.begin_departure_in_absence());
+            if is_overdue || !must_wait {
+                hand_over(&mut guard).await;
+                continue;
             }
-            continue;
         }
 
-        match next_event(&guard).await {
+        match next_event(&guard, hand_over_by).await {
             SuspensionEvent::Reconnected(request) => {
                 let Some(kept) = pass_to_new_socket(guard, &mut stage_permit, request) else {
                     return;
@@ -135,6 +140,14 @@ async fn await_socket_after_swap(guard: &ConnectionGuard) -> Option<RecoveryRequ
     None
 }
 
+async fn hand_over(guard: &mut ConnectionGuard) {
+    if guard.engine.clients.hand_over(&guard.handle).await {
+        guard.machine.close(Instant::now(), CloseCause::Moved);
+    } else {
+        give_up(guard);
+    }
+}
+
 /// Ends a connection that no other node can take. If a final close (one after which the client may
 /// not resume) was requested meanwhile, `$disconnect` gets that cause. Otherwise it gets the cause
 /// of the suspension.
@@ -146,9 +159,10 @@ fn give_up(guard: &mut ConnectionGuard) {
     guard.machine.end_absence();
 }
 
-/// Waits for the next event of a suspended connection.
-async fn next_event(guard: &ConnectionGuard) -> SuspensionEvent {
+/// Waits for the next event of a suspended connection, at most `until` a given time.
+async fn next_event(guard: &ConnectionGuard, until: Option<Instant>) -> SuspensionEvent {
     let due = guard.machine.poll_timeout().unwrap_or_else(Instant::now);
+    let due = until.map_or(due, |until| until.min(due));
     let mut timer = pin!(tokio::time::sleep_until(due.into()));
     std::future::poll_fn(|cx| {
         guard.handle.attachment.waker.register(cx);

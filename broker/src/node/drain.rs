@@ -11,7 +11,7 @@
 //! A *call* is a request to a backend on behalf of a client: for one of its messages, or
 //! `$disconnect` at its end.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use posthorn_base::draining::DrainProgress;
@@ -45,7 +45,7 @@ impl<'a> DrainDriver<'a> {
         engine: &'a Engine,
         consensus: &'a Consensus,
     ) -> DrainDriver<'a> {
-        let cause = CloseCause::Drained(Arc::new(config.drain.close_frame()));
+        let cause = engine.clients.drain_cause.clone();
         DrainDriver { engine, consensus, config, cause, lost_before: OnceLock::new() }
     }
 

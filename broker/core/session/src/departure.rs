@@ -9,7 +9,8 @@
 //!    senders repeat them at the new owner.
 //! 3. The new owner keeps such callers until the client has resumed.
 //!
-//! Step 3 also applies if a client loses a socket that another node has relayed.
+//! Step 3 also applies if a client loses a socket that another node has relayed. If the owner is
+//! drained during step 3, it waits for the client, and then continues with step 1.
 
 use std::mem;
 use std::time::Instant;
@@ -32,9 +33,23 @@ impl<R> Session<R> {
     /// still need the socket. If so, the session suspends itself once they have their responses.
     pub fn begin_departure(&mut self) -> bool {
         if let Some(owner) = self.queues.role.owner() {
-            owner.departure = Departure::Begun;
+            owner.is_socket_drained = true;
+            if owner.departure == Departure::None {
+                owner.departure = Departure::Begun;
+            }
         }
         self.has_waiting_callers()
+    }
+
+    /// Like [`Session::begin_departure`], for a client that has no socket. Returns whether callers
+    /// wait for it to resume.
+    pub fn begin_departure_in_absence(&mut self) -> bool {
+        self.begin_departure() && self.queues.owner().is_some_and(|owner| owner.expects_client)
+    }
+
+    /// Whether a drain has begun to move the connection, and so must close each further socket.
+    pub fn is_departing(&self) -> bool {
+        self.queues.owner().is_some_and(|owner| owner.departure != Departure::None)
     }
 
     /// Fails with `MOVED` if a post with this `progress` must go to the connection's next owner.
@@ -52,7 +67,7 @@ impl<R> Session<R> {
 
     /// Whether the Close frame of a drain waits, because the session is not suspended yet.
     pub(crate) fn delays_departure(&self) -> bool {
-        self.queues.owner().is_some_and(|owner| owner.departure != Departure::None)
+        self.queues.owner().is_some_and(|owner| owner.is_socket_drained)
             && !self.is_suspended()
             && !self.is_over()
     }

@@ -195,6 +195,10 @@ impl<R> Session<R> {
         if let (Some(post_key), None) = (outgoing.post.idempotency_key, outgoing.topic) {
             let fingerprint = outgoing.post.body.fingerprint();
             match self.recent_keys.look_up(now, post_key, fingerprint) {
+                // A position in the outbox may be that of an earlier socket.
+                KeyUse::Accepted(Queued::At(_)) if self.is_reliable() => {
+                    return Ok(Accepted { queued: self.last_queued(), is_repeated: true });
+                }
                 KeyUse::Accepted(queued) => return Ok(Accepted { queued, is_repeated: true }),
                 KeyUse::Conflict => return Err(DeliverError::KeyReused),
                 KeyUse::Never => key = Some((post_key, fingerprint)),

@@ -410,3 +410,38 @@ fn a_publish_that_waits_does_not_prolong_a_departure() {
     assert!(session.begin_departure());
     assert_eq!(publish(&mut session, "during"), [("during", Err(DeliverError::Unknown))]);
 }
+
+/// Posts a message whose caller waits until it is written.
+fn post_and_wait(session: &mut Session<Caller>, post: &Post, out: &mut Effects<Caller>) {
+    let accepted = session.queue(Instant::now(), &Outgoing::for_one(post), out).unwrap();
+    session.wait(accepted.queued, Progress::Written, "caller", out);
+}
+
+#[test]
+fn a_drain_waits_for_an_expected_client_and_rejects_posts_until_it_has_left() {
+    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    // The connection has arrived in a swap, but the socket never follows.
+    session.queues.role.owner().unwrap().awaits_socket = true;
+    post_and_wait(&mut session, &Post::new(Message::binary(vec![0])), &mut out);
+    session.suspend(now, &mut out);
+    assert!(session.begin_departure_in_absence());
+    assert_eq!(session.admit_post(Progress::Written), Err(DeliverError::MOVED));
+
+    session.resume(now);
+    assert!(session.is_departing());
+    assert_eq!(session.admit_post(Progress::Accepted), Err(DeliverError::MOVED));
+    assert!(session.begin_departure());
+    assert_eq!(session.admit_post(Progress::Accepted), Err(DeliverError::MOVED));
+    assert_eq!(responses(&mut out), []);
+}
+
+#[test]
+fn a_repeated_post_is_not_written_because_its_first_socket_is_gone() {
+    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    let idempotency_key = Some(IdempotencyKey::new("caller", "key"));
+    let post = Post { idempotency_key, ..Post::new(Message::binary(vec![0])) };
+    session.queue(now, &Outgoing::for_one(&post), &mut out).unwrap();
+    session.suspend(now, &mut out);
+    post_and_wait(&mut session, &post, &mut out);
+    assert_eq!(responses(&mut out), [("caller", Err(DeliverError::Unknown))]);
+}

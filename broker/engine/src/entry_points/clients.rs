@@ -69,6 +69,8 @@ pub struct Clients {
     pub(super) taken_over: Mutex<mpsc::UnboundedReceiver<Arc<ConnectionHandle>>>,
     /// The limits for the size of clients' messages and frames, as a text for operators.
     pub(super) size_limits: String,
+    /// The cause with which a drain closes connections.
+    pub drain_cause: CloseCause,
 }
 
 /// The numbers of messages that this node has lost since it started.
@@ -129,6 +131,9 @@ impl Clients {
         self.hubs.on_resumed(handle);
         // Close the connection if it is banned.
         self.delivery.bans.on_arrived(handle);
+        if handle.read(Session::is_departing) {
+            handle.close(self.drain_cause.clone());
+        }
         self.metrics.edge.recovered.increment(1);
     }
 

@@ -33,6 +33,7 @@ use posthorn_runtime::telemetry::Metrics;
 use posthorn_session::messages::budget::{Budget, BudgetLimits, SlowClientPolicy};
 use posthorn_session::messages::resend::ResendLimits;
 use posthorn_stages::Stages;
+use posthorn_types::close::{CloseCause, CloseFrame};
 use posthorn_types::queues::outbox::OutboxLimits;
 use tokio::sync::mpsc;
 
@@ -121,7 +122,12 @@ pub struct EngineLimits {
 }
 
 impl Engine {
-    pub fn new(services: Services, edge: &EdgeSettings, limits: EngineLimits) -> Arc<Engine> {
+    pub fn new(
+        services: Services,
+        edge: &EdgeSettings,
+        limits: EngineLimits,
+        drain_frame: CloseFrame,
+    ) -> Arc<Engine> {
         let (driver, taken_over) = Driver::new(&services);
         let driver = Arc::new(driver);
         let settings = DeliverySettings {
@@ -182,6 +188,7 @@ impl Engine {
                 ended: EndedTraffic::default(),
                 taken_over: taken_over.into(),
                 size_limits: clients::describe_size_limits(edge),
+                drain_cause: CloseCause::Drained(Arc::new(drain_frame)),
             },
             returning: ResumingClients::new(&services, &delivery, relayed_receiver),
             cut_off: Arc::new(CutOffMonitor::new(&services, &delivery)),

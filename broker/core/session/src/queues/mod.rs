@@ -230,7 +230,7 @@ impl<R> Queues<R> {
             owner.suspended_at.get_or_insert(now);
             // A node that shuts down ends its relays, and their clients resume at once.
             owner.expects_client |= owner.relay.take().is_some();
-            owner.awaits_socket = false;
+            owner.expects_client |= mem::take(&mut owner.awaits_socket);
             owner.unwritten.discard(OutboxPosition::MAX);
             if owner.expects_client {
                 // `Answered` covers each progress for which a caller can wait.

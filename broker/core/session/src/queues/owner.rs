@@ -45,7 +45,8 @@ pub enum Queued {
     Kept,
 }
 
-/// How far a drain is in closing the client's socket. The module `departure` has the steps.
+/// How far a drain is in moving the connection away. It never goes back. The module `departure` has
+/// the steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Departure {
     None,
@@ -77,7 +78,10 @@ pub(crate) struct Owner<R> {
     /// When a swap has brought the connection to this node.
     pub(crate) swapped_at: Option<Instant>,
     pub(crate) departure: Departure,
-    /// Whether the client has not resumed yet since a takeover, or since the end of its relay.
+    /// Whether a drain closes the client's present socket.
+    pub(crate) is_socket_drained: bool,
+    /// Whether the client has not resumed yet since a takeover, or since it has lost a socket that
+    /// was relayed or on its way in a swap.
     pub(crate) expects_client: bool,
     /// The callers that wait until the expected client has resumed.
     pub(crate) early_callers: Vec<(Progress, R)>,
@@ -97,6 +101,7 @@ impl<R> Default for Owner<R> {
             awaits_socket: false,
             swapped_at: None,
             departure: Departure::None,
+            is_socket_drained: false,
             expects_client: false,
             early_callers: Vec::new(),
         }
@@ -353,7 +358,7 @@ impl<R> Owner<R> {
         debug_assert!(!self.awaits_socket, "the outbox has messages for another socket");
         self.suspended_at = None;
         self.expects_client = false;
-        self.departure = Departure::None;
+        self.is_socket_drained = false;
         let last_released = self.first_held().map_or(u64::MAX, |first| first - 1);
         let resent = self.messages.resend(now, last_released);
         let numbers = resent.map(|(number, _)| number).filter(|number| *number > written);
