@@ -39,6 +39,8 @@ pub struct PeerMonitor<H: Host> {
     host: Arc<H>,
     runs: Mutex<BTreeMap<NodeRun, WatchedRun>>,
     pending: Mutex<PendingRequests>,
+    /// When a silent run has last responded while another one was silent too.
+    outage_ended_at: Mutex<Option<Instant>>,
     listener: PeerEventListener,
 }
 
@@ -69,6 +71,7 @@ impl<H: Host> PeerMonitor<H> {
             host: host.clone(),
             runs: Mutex::default(),
             pending: Mutex::default(),
+            outage_ended_at: Mutex::default(),
             listener,
         })
     }
@@ -141,6 +144,23 @@ impl<H: Host> PeerMonitor<H> {
         self.runs.lock().get(&run).is_some_and(|watched| watched.is_silent)
     }
 
+    /// Calls `then` only if a run is still silent. Call this when the leader has just responded.
+    ///
+    /// If several runs were silent together, this node itself may have been cut off. Its links then
+    /// return one by one, so the run first gets the time of one more probe.
+    pub(crate) fn when_still_silent(self: &Arc<Self>, run: NodeRun, then: impl Then<()>) {
+        let ended_at = *self.outage_ended_at.lock();
+        let is_in_doubt = are_several_silent(&self.runs.lock())
+            || ended_at.is_some_and(|at| self.host.now() < at + PROBE_TIMEOUT);
+        let this = self.clone();
+        let delay = if is_in_doubt { PROBE_TIMEOUT } else { Duration::ZERO };
+        self.host.after(delay, move || {
+            if this.is_silent(run) {
+                then(());
+            }
+        });
+    }
+
     pub(crate) fn is_any_silent(&self) -> bool {
         self.runs.lock().values().any(|watched| watched.is_silent)
     }
@@ -150,6 +170,9 @@ impl<H: Host> PeerMonitor<H> {
         let mut runs = self.runs.lock();
         let has_requests_in_flight =
             self.pending.lock().on_silent_callbacks.range(requests_to(run)).next().is_some();
+        if runs.get(&run).is_some_and(|watched| watched.is_silent) && are_several_silent(&runs) {
+            *self.outage_ended_at.lock() = Some(self.host.now());
+        }
         if let Some(watched) = runs.get_mut(&run) {
             watched.waiting_since =
                 if has_requests_in_flight { Some(self.host.now()) } else { None };
@@ -224,7 +247,55 @@ impl<H: Host> PeerMonitor<H> {
     }
 }
 
+fn are_several_silent(runs: &BTreeMap<NodeRun, WatchedRun>) -> bool {
+    runs.values().filter(|watched| watched.is_silent).count() > 1
+}
+
 /// The range of keys that covers all requests to `run`.
 fn requests_to(run: NodeRun) -> std::ops::RangeInclusive<ExpectedResponse> {
     ExpectedResponse(run, 0)..=ExpectedResponse(run, u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_types::ids::NodeId;
+    use posthorn_types::message::outcome::PostError;
+
+    use super::*;
+    use crate::tests::*;
+
+    const THIRD: NodeRun = NodeRun { node: NodeId(2), incarnation: 1 };
+
+    /// Returns the monitor of a node to which these runs are silent.
+    fn monitor_with_silent(runs: &[NodeRun]) -> Arc<PeerMonitor<TestHost>> {
+        let monitor = node(&[HERE, OTHER, THIRD]).peers.monitor.clone();
+        runs.iter().for_each(|run| monitor.suspect(*run));
+        monitor.host.pass_ms(200);
+        runs.iter().for_each(|_| monitor.host.reply("probe", Err(PostError::Unknown)));
+        assert!(runs.iter().all(|run| monitor.is_silent(*run)));
+        monitor
+    }
+
+    #[test]
+    fn the_silence_of_a_single_run_is_believed_at_once() {
+        let (monitor, results) = (monitor_with_silent(&[OTHER]), Results::new());
+        monitor.when_still_silent(OTHER, results.map(|()| OTHER));
+        monitor.host.pass_ms(0);
+        assert_eq!(results.take(), [OTHER]);
+    }
+
+    #[test]
+    fn a_node_that_was_cut_off_waits_for_its_other_links() {
+        for (does_respond, expected) in [(true, vec![]), (false, vec![THIRD])] {
+            let (monitor, results) = (monitor_with_silent(&[OTHER, THIRD]), Results::new());
+            monitor.on_heard(OTHER);
+            monitor.when_still_silent(THIRD, results.map(|()| THIRD));
+            monitor.host.pass_ms(200);
+            if does_respond {
+                monitor.on_heard(THIRD);
+            }
+            monitor.host.pass_ms(200);
+            assert_eq!(results.take(), expected);
+        }
+    }
 }

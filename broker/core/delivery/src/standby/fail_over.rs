@@ -19,7 +19,7 @@
 //! The steps at the publisher's node:
 //!
 //! 1. `begin` waits until this node's replica of the cluster's directory is up to date, and checks
-//!    that the silent run's connections have standbys.
+//!    that the run is still silent, and that its connections have standbys.
 //! 2. `ask_other_runs` waits for the responses of all other runs with members of the topic.
 //! 3. `check_again` repeats the wait and the check of step 1.
 //! 4. `skip` records that the publish *skips* the silent run. If the publish still arrives there,
@@ -124,7 +124,10 @@ impl<H: Host> FailOver<H> {
         then: impl Then<()>,
     ) {
         self.clone().when_fully_replicated(publish.run, topic, move |topic| {
-            self.ask_other_runs(publish, topic, then);
+            let monitor = self.peers.monitor.clone();
+            monitor.when_still_silent(publish.run, move |()| {
+                self.ask_other_runs(publish, topic, then);
+            });
         });
     }
 
