@@ -189,6 +189,7 @@ silent:
   Empty has a meaning of its own:
     - empty .allowed_origins # no web page may connect
     - empty .denied_addresses # no address is denied
+    - empty .kept_claims # only the claims that name the user are kept
     - empty .authorizers.*.jwt_configuration.issuer # only with `optional_claims`, and then tokens must have none
     - empty .edge.balance
     - empty .mock_response

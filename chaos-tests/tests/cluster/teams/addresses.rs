@@ -153,7 +153,7 @@ async fn backends_keep_their_paths_at_a_domain_name() {
         ("chat.test", "/prod", 200),
         ("chat.test", "/chat/prod", 200),
         ("shop.test", "/chat/prod", 200),
-        ("shop.test", "", 410),
+        ("shop.test", "", 403),
         ("shop.test", "/prod", 403),
         ("shop.test", "/shop/prod", 403),
     ] {
