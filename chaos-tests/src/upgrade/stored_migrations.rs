@@ -46,7 +46,7 @@ struct Stage {
 pub(super) fn add_to_file(cluster: &Cluster, node: usize) {
     let config = cluster.config(node);
     let changed = config
-        .replace("{ guarded: { ", "{ guarded: { legacy: [null_filters], legacy_events: true ");
+        .replace("{ guarded: {", "{ guarded: { legacy: [null_filters], legacy_events: true, ");
     assert_ne!(changed, config);
     fs::write(cluster.config_path(node), changed).unwrap();
 }
