@@ -63,7 +63,7 @@ async fn the_probe_sees_a_dead_proxy_a_dropped_upgrade_and_an_expired_certificat
     prometheus.await_result(WORKS).await;
 
     // Without an authorizer, the stage accepts the probe.
-    cluster.write_config(0, &cluster.config(0).replace(AUTHORIZER, ""));
+    cluster.write_config(0, &cluster.config(0).replace(AUTHORIZER, ", authorization_type: NONE"));
     let accepted = "posthorn_api_handshakes_total{outcome='accepted'} > 2";
     prometheus.await_result(&format!("{accepted} and on () probe_success == 1")).await;
 
