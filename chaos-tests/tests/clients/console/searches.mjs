@@ -40,8 +40,9 @@ await check("all members of a large group can be seen and searched", async (page
   }
   await visit("#groups?api=chat&stage=prod&group=hall");
   const panel = page.getByRole("region", { name: "Members" });
-  await button(panel, "Show more").click();
+  await button(panel, "Show more").press("Enter");
   await panel.locator("tbody tr").nth(101).waitFor();
+  await panel.locator("tbody tr").nth(100).locator("a:focus").waitFor();
   assert.equal(await button(panel, "Show more").count(), 0);
   await write(page, "Find a member", "user'10");
   await panel.locator("tbody tr").nth(3).waitFor({ state: "detached" });
@@ -84,6 +85,28 @@ await check("a refresh neither takes the focus from a link nor scrolls back to i
     assert.deepEqual(await page.evaluate(() => [document.activeElement.text, scrollY]), [name, 0]);
   }
   await page.setViewportSize({ width: 1280, height: 760 });
+});
+
+await check("the focus stays in a list when its row leaves", async (page) => {
+  const client = await connect("ann");
+  const row = page.getByRole("row", { name: await fail(client) });
+  await visit("#failures");
+  await page.locator("details", { hasText: client.id }).locator("summary").press("Enter");
+  await row.getByRole("link").focus();
+  while (await row.count()) await fail(client);
+  await page.locator("tbody a:focus").waitFor();
+});
+
+await check("the focus goes to a panel that opens, and back to its row", async (page) => {
+  const { id } = await connect("ann", { groups: "hall" });
+  await visit("#connections");
+  await page.getByRole("link", { name: id }).press("Enter");
+  await page.locator("h2:focus", { hasText: id }).waitFor();
+  await button(page, "Hide").press("Enter");
+  await page.locator("a:focus", { hasText: id }).waitFor();
+  await visit("#groups?api=chat&stage=prod");
+  await page.getByRole("link", { name: "hall" }).press("Enter");
+  await page.locator("h2:focus", { hasText: "hall" }).waitFor();
 });
 
 await check("a node that does not respond gets one call, and hides no connection", async (page) => {

@@ -19,7 +19,9 @@ async function isRejected(label, rule) {
 /** Returns the keys of the differences. */
 async function promote(number, to = "prod") {
   await button(await show(page, "dev"), "Promote").click();
-  await write(page, "Target stage", to);
+  await page.getByLabel("Target stage").and(page.locator(":focus")).waitFor();
+  await page.keyboard.type(to);
+  await page.keyboard.press("Enter");
   await page.getByText("Checked by 1 node.").waitFor();
   const keys = await differences(page);
   await confirm(page, "Promote", number, to);

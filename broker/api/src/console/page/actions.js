@@ -56,8 +56,9 @@ export const oneAtATime = (task) => async (event) => {
   await act(task);
   element.ariaBusy = null;
   busyIds.delete(id);
-  // A dialog cannot return the focus to a button that was replaced.
-  if (element.id && document.activeElement === document.body) document.getElementById(element.id)?.focus();
+  // A dialog cannot return the focus to a button that was replaced. It keeps it for a moment after closing.
+  if (element.id && document.activeElement?.matches('body, dialog:not([open]) *'))
+    document.getElementById(element.id)?.focus();
 };
 
 /**

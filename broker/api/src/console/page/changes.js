@@ -82,6 +82,7 @@ export const promote = async (api, { name: from, deployment }) => {
       list: 'stages',
       required: true,
       autofocus: true,
+      onfocus: (/** @type {{ target: HTMLInputElement }} */ { target }) => target.select(),
       autocomplete: 'off',
       autocapitalize: 'off',
     }),

@@ -8,7 +8,7 @@ import { lacking, may } from './endpoints.js';
 import { nodeCard } from './nodes.js';
 import { messageChart } from './rates.js';
 
-const tile = (value, label, href, isBad) => h(href ? 'a' : 'div', { id: label, class: `tile ${isBad ? 'bad' : ''}`, href }, h('b', {}, value), h('span', {}, label));
+const tile = (value, label, href, isBad) => h(href ? 'a' : 'div', { id: `tile ${label}`, class: `tile ${isBad ? 'bad' : ''}`, href }, h('b', {}, value), h('span', {}, label));
 
 /** Also shows the cluster's name in the header. */
 export async function loadCluster() {

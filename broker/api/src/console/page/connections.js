@@ -4,7 +4,7 @@ import { oneAtATime } from './actions.js';
 import { onSubmit } from './api.js';
 import { call, shown } from './calls.js';
 import { clientOf, connectionPanel } from './connection.js';
-import { addressOf, button, cells, clock, duration, field, h, replaceKeepingFocus, select, table, withCode } from './dom.js';
+import { addressOf, button, cells, clock, duration, field, focusPanel, h, replaceKeepingFocus, select, table, withCode } from './dom.js';
 import { lacking, leftOut, may, stagesWith } from './endpoints.js';
 
 /** Nodes list connections in no useful order, so the page sorts this many at a time. */
@@ -74,7 +74,13 @@ export function showConnections(view, parameters) {
     history.replaceState(null, '', addressOf('connections', filter));
     mark();
     split.classList.toggle('open', Boolean(id));
-    panel.replaceChildren(id ? connectionPanel(id, opened, { hide: () => open(''), onEnded: () => markEnded(id) }) : '');
+    panel.replaceChildren(id ? connectionPanel(id, opened, { hide, onEnded: () => markEnded(id) }) : '');
+    focusPanel(panel);
+  };
+  const hide = () => {
+    const link = list.querySelector('a[aria-current]');
+    open('');
+    (link ?? form.elements.id).focus();
   };
   const markEnded = (id) => {
     const connection = listing.shown.find(({ connectionId }) => connectionId === id);
@@ -125,7 +131,11 @@ export function showConnections(view, parameters) {
     // An answer for a previous search may arrive late.
     if (current === listing) draw(current);
   };
-  more.onclick = oneAtATime(load);
+  more.onclick = oneAtATime(async () => {
+    const firstAdded = listing.shown.length;
+    await load();
+    if ([more, document.body].includes(document.activeElement)) list.querySelectorAll('tbody a')[firstAdded]?.focus({ preventScroll: true });
+  });
   const search = onSubmit((values) => {
     const before = filter;
     filter = Object.fromEntries(Object.entries(values).map(([name, value]) => [name, value.trim()]));

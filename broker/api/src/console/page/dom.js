@@ -33,8 +33,20 @@ export function replaceKeepingFocus(parent, children) {
   const key = parent.contains(focused) && (focused.id || focused.href);
   const alike = () => [...parent.querySelectorAll('[id], [href]')].filter(({ id, href }) => (id || href) === key);
   const place = key ? alike().indexOf(focused) : -1;
+  // If the element is gone, the link in its position gets the focus. A button never does, because it would act on something else.
+  const links = () => [...parent.querySelectorAll('a[href], summary')].filter((link) => link.checkVisibility());
+  const position = key ? links().filter((link) => focused.compareDocumentPosition(link) & Node.DOCUMENT_POSITION_PRECEDING).length : 0;
   parent.replaceChildren(...children);
-  if (place >= 0) (alike()[place] ?? alike()[0])?.focus({ preventScroll: true });
+  if (place < 0) return;
+  const successor = alike()[place] ?? alike()[0] ?? links().slice(0, position + 1).at(-1);
+  successor?.focus({ preventScroll: true });
+}
+
+/** A panel follows its list, so the Tab key would have to pass every row to reach it. */
+export function focusPanel(panel) {
+  const title = panel.querySelector('h2');
+  title?.setAttribute('tabindex', -1);
+  title?.focus({ preventScroll: true });
 }
 
 /**

@@ -4,7 +4,7 @@ import { oneAtATime } from './actions.js';
 import { act, onSubmit } from './api.js';
 import { audiencePanel } from './audience.js';
 import { call, readPages, shown } from './calls.js';
-import { addressOf, button, cells, clock, count, field, h, redraw, select, size, table } from './dom.js';
+import { addressOf, button, cells, clock, count, field, focusPanel, h, redraw, select, size, table } from './dom.js';
 import { endpoints, lacking, may, stageAt, stageChoices, stageName } from './endpoints.js';
 
 const describe = ({ messages, bytes, hasEnded }) => `${count(messages)} kept, ${size(bytes)}${hasEnded ? ', ended' : ''}`;
@@ -52,6 +52,7 @@ export function showGroups(view, parameters) {
     if (prefix && !group && !user) return panel.append(table([], [], 'Choose a group.'));
     const audience = { apiId: api, stage, ...(group ? { group } : user && { userId: user }) };
     panel.append(await audiencePanel(audience, opened, reload));
+    if ((group || user) && document.activeElement === document.body) focusPanel(panel);
   };
   const search = onSubmit((values) => {
     const { apiId: api, stage } = stageAt(values.stage);
