@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use posthorn_base::batch::take_turns;
-use posthorn_delivery::watches::{MemberNews, WatchOverflow};
+use posthorn_delivery::groups::watches::{MemberNews, WatchOverflow};
 use posthorn_engine::delivery::presence::MemberWatch;
 use posthorn_engine::entry_points::Engine;
 use posthorn_proto::v1::watch_members_response::News;

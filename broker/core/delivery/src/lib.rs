@@ -15,26 +15,26 @@
 //!
 //! | component | job |
 //! |---|---|
-//! | `user_limits` | closes the connections of a user who has too many |
-//! | `watches` | shows the members of a topic at all nodes |
-//! | `partitions` | stores histories, as their primary or standby |
-//! | `forwarding` | sends a command for a topic to all other cells |
-//! | `publish` | sends a command to all members of a topic |
+//! | `groups::user_limits` | closes the connections of a user who has too many |
+//! | `groups::watches` | shows the members of a topic at all nodes |
+//! | `histories::partitions` | stores histories, as their primary or standby |
+//! | `cells::forwarding` | sends a command for a topic to all other cells |
+//! | `groups::publish` | sends a command to all members of a topic |
 //! | `posts` | sends a command to one connection |
 //! | `bans` | closes banned connections, and confirms that all nodes have closed theirs |
 //! | `commands` | opens and changes this node's connections |
-//! | `standby` | copies connections to other nodes, and takes them over |
-//! | `absences` | decides when a client's reconnect timeout begins |
-//! | `history` | appends to histories and reads them, at any node |
-//! | `interest` | knows which runs have members of a topic |
+//! | `resuming::standby` | copies connections to other nodes, and takes them over |
+//! | `resuming::absences` | decides when a client's reconnect timeout begins |
+//! | `histories::client` | appends to histories and reads them, at any node |
+//! | `groups::interest` | knows which runs have members of a topic |
 //! | `finished` | notifies all nodes of calls that have succeeded, and of final closes |
 //! | `local` | holds this node's connections, and fans messages out to them |
-//! | `receipts` | notifies publishers that a client has acknowledged their message |
-//! | `cells` | calls other cells, and notices unreachable ones |
-//! | `rules` | decides which topics have a history, also while the settings of nodes differ |
+//! | `histories::receipts` | notifies publishers that a client has acknowledged their message |
+//! | `cells::calls` | calls other cells, and notices unreachable ones |
+//! | `histories::rules` | decides which topics have a history, also while the settings of nodes differ |
 //! | `peers` | calls other runs, and notices silent ones |
 //!
-//! [`admission`] and [`busiest`] are not components: the node drives them directly.
+//! [`groups::admission`] and [`busiest`] are not components: the node drives them directly.
 //!
 //! No lock covers the whole node. Locks are taken in this order:
 //!
@@ -50,30 +50,20 @@
 //! Each request to another node is a `PeerRequest`, sent by `Host::send`. Each request to another
 //! cell is a `CellCall`, sent by `CellLinks::send`.
 
-mod absences;
-pub mod admission;
 mod bans;
 pub mod busiest;
 pub mod cells;
 mod commands;
 mod finished;
-mod forwarding;
-pub mod group_query;
-mod history;
+pub mod groups;
+mod histories;
 pub mod host;
-mod interest;
 mod local;
-mod partitions;
 mod peers;
 mod posts;
-mod publish;
-mod receipts;
-mod rules;
+mod resuming;
 mod settings;
-mod standby;
 mod tally;
-mod user_limits;
-pub mod watches;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -84,30 +74,36 @@ use posthorn_session::messages::budget::Budget;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::outcome::DeliverError;
 
-pub use crate::absences::Absences;
 pub use crate::bans::BanEnforcer;
 use crate::bans::confirmation::{BanConfirmation, BanRound};
-use crate::cells::Cells;
+use crate::cells::calls::Cells;
+pub use crate::cells::forwarding::Forwarding;
 pub use crate::commands::{Commands, client_joins, joining};
 pub use crate::finished::calls::FinishedCalls;
 pub use crate::finished::closes::{FinalClose, FinalCloses, StillFetching};
-pub use crate::forwarding::Forwarding;
-use crate::group_query::{GroupQuery, GroupSize};
-pub use crate::history::HistoryClient;
-use crate::history::newest::NewestPositions;
-use crate::history::readers::Readers;
-pub use crate::history::stage_deletions::StageDeletions;
+pub use crate::groups::interest::Interest;
+pub use crate::groups::interest::early_joins::EarlyJoins;
+pub use crate::groups::interest::publisher_leases::PublisherLeases;
+pub use crate::groups::publish::Publisher;
+use crate::groups::publish::missed_owners;
+use crate::groups::publish::receiver::BroadcastReceiver;
+use crate::groups::query::{GroupQuery, GroupSize};
+pub use crate::groups::user_limits::UserLimits;
+use crate::groups::watches::Watches;
+pub use crate::histories::client::HistoryClient;
+use crate::histories::client::newest::NewestPositions;
+use crate::histories::client::readers::Readers;
+pub use crate::histories::client::stage_deletions::StageDeletions;
+pub use crate::histories::partitions::Partitions;
+pub use crate::histories::partitions::histories::HistorySize;
+pub use crate::histories::receipts::Receipts;
+pub use crate::histories::rules::HistoryRules;
 use crate::host::{BoxThen, Host, Then};
-pub use crate::interest::Interest;
-pub use crate::interest::early_joins::EarlyJoins;
-pub use crate::interest::publisher_leases::PublisherLeases;
 pub use crate::local::backlog::BacklogGuard;
 use crate::local::owner_check::OwnerCheck;
 use crate::local::registry::ConnectionRegistry;
 use crate::local::topic_members::TopicMembers;
 pub use crate::local::{LocalConnections, handle, owner_check, registry, topic_members};
-pub use crate::partitions::Partitions;
-pub use crate::partitions::histories::HistorySize;
 pub use crate::peers::monitor::PeerMonitor;
 pub use crate::peers::request;
 use crate::peers::request::{PeerRequest, PeerResponse};
@@ -115,26 +111,20 @@ use crate::peers::rpc::{Envelope, Reply, Rpc, Verdict, unpack};
 use crate::peers::{PeerEvent, Peers};
 pub use crate::posts::retry::Retry;
 pub use crate::posts::{Location, Posts};
-pub use crate::publish::Publisher;
-use crate::publish::missed_owners;
-use crate::publish::receiver::BroadcastReceiver;
-pub use crate::receipts::Receipts;
-pub use crate::rules::HistoryRules;
+pub use crate::resuming::absences::Absences;
+pub use crate::resuming::standby::Standbys;
+pub use crate::resuming::standby::copies::Copies;
+use crate::resuming::standby::fail_over::FailOver;
+use crate::resuming::standby::flush::Flushes;
+use crate::resuming::standby::gate::PublishGate;
+pub use crate::resuming::standby::leaving::LeavingStandby;
+use crate::resuming::standby::repairs::StandbyRepairs;
+use crate::resuming::standby::stranded::StrandedCleanup;
+pub use crate::resuming::standby::successors::Successors;
+pub use crate::resuming::standby::swaps::{PreparedSwap, Swap, Swaps};
 pub use crate::settings::{
     ClusterSizes, DeliverySettings, FindProtocol, HISTORY_UNUSED_MAX, REVIEW_INTERVAL, SLICE,
 };
-pub use crate::standby::Standbys;
-pub use crate::standby::copies::Copies;
-use crate::standby::fail_over::FailOver;
-use crate::standby::flush::Flushes;
-use crate::standby::gate::PublishGate;
-pub use crate::standby::leaving::LeavingStandby;
-use crate::standby::repairs::StandbyRepairs;
-use crate::standby::stranded::StrandedCleanup;
-pub use crate::standby::successors::Successors;
-pub use crate::standby::swaps::{PreparedSwap, Swap, Swaps};
-pub use crate::user_limits::UserLimits;
-use crate::watches::Watches;
 
 /// The components of one node. Callers use the public ones directly, as in
 /// `delivery.posts.send(…)`. Each type has its own description.

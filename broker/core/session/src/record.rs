@@ -34,7 +34,7 @@ use crate::protocol::ClientRequest;
 /// contains that payload only once, unless this many other messages come between two uses. The
 /// constant is here because three modules must agree on it: `engine/delivery/wire/packed` encodes
 /// the request, `core/delivery/local/record_queue` counts its size, and
-/// `core/delivery/standby/payloads` shares the payloads at the standby.
+/// `core/delivery/resuming/standby/payloads` shares the payloads at the standby.
 pub const RECENT_MESSAGES: usize = 32;
 
 /// A record with its connection and its record number.

@@ -18,8 +18,10 @@ use parking_lot::Mutex;
 use posthorn_auth::scope::Scope;
 use posthorn_base::ids;
 use posthorn_cluster::cell_link::LinkCapacity;
-use posthorn_delivery::cells::links::{CellCall, CellEvent, CellLinks, CellRequest, StageCall};
-pub use posthorn_delivery::cells::outcome::RequiredCells;
+use posthorn_delivery::cells::calls::links::{
+    CellCall, CellEvent, CellLinks, CellRequest, StageCall,
+};
+pub use posthorn_delivery::cells::calls::outcome::RequiredCells;
 use posthorn_delivery::host::BoxThen;
 use posthorn_delivery::request::BroadcastOutcome;
 use posthorn_proto::cluster::v1::cell_call::Action;

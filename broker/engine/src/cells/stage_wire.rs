@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-pub use posthorn_delivery::cells::links::StageCall;
+pub use posthorn_delivery::cells::calls::links::StageCall;
 use posthorn_proto::cluster::v1::cell_audience::Members;
 use posthorn_proto::cluster::v1::cell_call::Action;
 use posthorn_proto::cluster::v1::history_page::Gap as WireGap;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use posthorn_base::count_limit::CountPermit;
-use posthorn_delivery::watches::MemberNews;
+use posthorn_delivery::groups::watches::MemberNews;
 use posthorn_session::profile::Profile;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::member_view::MemberEvent;

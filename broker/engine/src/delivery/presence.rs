@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use posthorn_base::count_limit::{CountPermit, KeyedCountLimit};
-use posthorn_delivery::watches::{MemberNews, Watch, WatchOverflow, watches_max};
+use posthorn_delivery::groups::watches::{MemberNews, Watch, WatchOverflow, watches_max};
 use posthorn_types::message::member_view::Member;
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::topic::Topic;

@@ -26,8 +26,8 @@ use posthorn_cluster::bans::{ClientIdentity, TokenAge};
 use posthorn_cluster::cell_link::LinkCapacity;
 use posthorn_cluster::directory::Directory;
 use posthorn_consensus::Consensus;
-use posthorn_delivery::admission::stream_parts::{StreamLane, StreamPart, WaitingEnds};
-use posthorn_delivery::admission::{
+use posthorn_delivery::groups::admission::stream_parts::{StreamLane, StreamPart, WaitingEnds};
+use posthorn_delivery::groups::admission::{
     Admission, AdmissionStep, NodeConditions, PublishOffer, PublishOrigin, PublishPermit,
     PublishRejection,
 };

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::address::Target;
 use posthorn_consensus::Consensus;
-use posthorn_delivery::group_query::{GroupQuery, GroupSize};
+use posthorn_delivery::groups::query::{GroupQuery, GroupSize};
 use posthorn_runtime::telemetry::Metrics;
 use posthorn_session::histories::page::{Page, WantedPage};
 use posthorn_stages::Stages;

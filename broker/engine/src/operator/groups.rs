@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use posthorn_delivery::group_query::GroupQuery;
+use posthorn_delivery::groups::query::GroupQuery;
 use posthorn_fabric::Peer;
 use posthorn_proto::cluster::v1::Method;
 use posthorn_proto::v1::{Group, HistorySize, ListGroupsRequest, ListGroupsResponse};

@@ -21,7 +21,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use posthorn_api_gateway::outcome::message::MessageEnd;
 use posthorn_api_gateway::route::error_frame::ErrorFrame;
-use posthorn_delivery::admission::stream_parts::StreamProgress;
+use posthorn_delivery::groups::admission::stream_parts::StreamProgress;
 use posthorn_runtime::telemetry::RouteMetrics;
 use posthorn_session::Queued;
 use posthorn_session::encodings::web_pubsub::downstream::{AckError, ServerFrame, requests};

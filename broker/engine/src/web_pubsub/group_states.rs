@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_base::count_limit::CountPermit;
 use posthorn_delivery::SLICE;
-use posthorn_delivery::watches::MemberNews;
+use posthorn_delivery::groups::watches::MemberNews;
 use posthorn_session::encodings::web_pubsub::downstream::group_state;
 use posthorn_types::close::{CloseCause, CloseFrame};
 use posthorn_types::ids::ConnectionId;

@@ -15,7 +15,7 @@
 //!   `core/delivery/commands/client_joins`, `core/session/requests/consents`.
 //! * Tokens that expire, and their refresh: `core/session/requests/login`,
 //!   `engine/web_pubsub/refresh`, `edge/guard`.
-//! * Whether a message has arrived: `engine/entry_points/arrivals`, `core/delivery/receipts`,
+//! * Whether a message has arrived: `engine/entry_points/arrivals`, `core/delivery/histories/receipts`,
 //!   `core/session/messages/awaited`.
 
 mod client;

@@ -11,7 +11,7 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use posthorn_delivery::admission::stream_parts::StreamPart;
+use posthorn_delivery::groups::admission::stream_parts::StreamPart;
 use posthorn_session::encodings::web_pubsub::downstream::AckError;
 use posthorn_session::encodings::web_pubsub::downstream::requests::{
     self, StreamError, USER_ERROR,

@@ -54,7 +54,7 @@ use crate::host::{BoxThen, Host, Synchronized, Then};
 use crate::local::LocalConnections;
 use crate::local::handle::Handle;
 use crate::peers::rpc::{BanName, BanReport, Reply, Verdict};
-use crate::standby::copies::Copies;
+use crate::resuming::standby::copies::Copies;
 use crate::tally::Tally;
 
 /// How long the number of a ban's closed connections is kept for the call that asks for it.

@@ -32,10 +32,10 @@ use posthorn_types::message::command::ConnectionChange;
 use posthorn_types::message::history::Position;
 use posthorn_types::message::topic::{Audience, Topic};
 
-use crate::history::newest::NewestPositions;
+use crate::histories::client::newest::NewestPositions;
+use crate::histories::rules::HistoryRules;
 use crate::host::{BoxThen, Host, Responder};
 use crate::local::handle::Handle;
-use crate::rules::HistoryRules;
 use crate::settings::REVIEW_INTERVAL;
 use crate::tally::{TakeOnce, Tally};
 

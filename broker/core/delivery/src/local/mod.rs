@@ -52,6 +52,8 @@ use posthorn_types::message::outcome::{CommandOutcome, DeliverError};
 use posthorn_types::message::post::{Post, PostBody};
 use posthorn_types::message::topic::Topic;
 
+use crate::histories::receipts::Receipts;
+use crate::histories::rules::HistoryRules;
 use crate::host::{Host, Then};
 use crate::local::acknowledgements::DeferredAcks;
 use crate::local::backlog::Backlog;
@@ -66,8 +68,6 @@ use crate::local::slices::Scanner;
 use crate::local::topic_members::TopicMembers;
 use crate::local::unprotected::UnprotectedConnections;
 use crate::peers::Peers;
-use crate::receipts::Receipts;
-use crate::rules::HistoryRules;
 use crate::settings::DeliverySettings;
 
 /// How many slices of records may be unconfirmed for each thread. More would delay other

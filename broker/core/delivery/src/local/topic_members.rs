@@ -32,6 +32,7 @@ use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
 use posthorn_types::sync::{Mutex, RwLock};
 
+use crate::histories::rules::HistoryRules;
 use crate::host::{DeliveryEvent, Host};
 use crate::local::feeds::Feeds;
 use crate::local::handle::Handle;
@@ -39,7 +40,6 @@ use crate::local::id_index::IdIndex;
 use crate::local::member_set::MemberSet;
 use crate::local::recent_publishes::RecentPublishes;
 use crate::local::slices::Scanner;
-use crate::rules::HistoryRules;
 use crate::settings::SLICE;
 
 const SHARDS: usize = 64;

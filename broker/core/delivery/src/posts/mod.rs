@@ -60,7 +60,7 @@ use crate::peers::Peers;
 use crate::peers::request::{PeerRequest, PeerResponse, ResponseHandler};
 use crate::posts::barrier_queue::BarrierQueue;
 use crate::posts::flights::{AttemptOutcome, Flights, Hold, RetryStep, Ticket};
-use crate::standby::copies::Copies;
+use crate::resuming::standby::copies::Copies;
 
 /// How often the deadlines of waiting requests are checked.
 const DEADLINE_RESOLUTION: Duration = Duration::from_millis(50);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use posthorn_cluster::cell_link::{
     CallBatch, Link, LinkAction, LinkCall, LinkCapacity, StreamId, may_read,
 };
-use posthorn_delivery::admission::{
+use posthorn_delivery::groups::admission::{
     Admission, AdmissionStep, NodeConditions, PublishOffer, PublishOrigin, PublishPermit,
     PublishRejection,
 };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use posthorn_delivery::watches::{MemberNews, Watch};
+use posthorn_delivery::groups::watches::{MemberNews, Watch};
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::member_view::MemberEvent;
 use posthorn_types::message::outcome::DeliverError;

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use posthorn_delivery::cells::links::{CellCall, CellEvent, CellLinks, CellRequest, StageCall};
+use posthorn_delivery::cells::calls::links::{
+    CellCall, CellEvent, CellLinks, CellRequest, StageCall,
+};
 use posthorn_delivery::host::BoxThen;
 use posthorn_delivery::request::BroadcastOutcome;
 use posthorn_types::ids::CellId;
