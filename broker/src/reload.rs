@@ -16,7 +16,7 @@ use posthorn_base::clock::epoch_ms;
 use posthorn_config::Fingerprint;
 use posthorn_engine::entry_points::Engine;
 use posthorn_engine::operator::LoadedFiles;
-use posthorn_runtime::telemetry::Reloaded;
+use posthorn_telemetry::Reloaded;
 use tokio::sync::watch;
 use tracing::{error, info};
 

@@ -76,7 +76,7 @@ impl Authority {
     pub fn client(&self, versions: &[&'static SupportedProtocolVersion]) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone()).expect("the certificate is valid");
-        let mut config = ClientConfig::builder_with_provider(posthorn_runtime::tls::provider())
+        let mut config = ClientConfig::builder_with_provider(posthorn_tls::provider())
             .with_protocol_versions(versions)
             .expect("the provider supports both versions")
             .with_root_certificates(roots)

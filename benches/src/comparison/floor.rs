@@ -91,7 +91,7 @@ pub async fn serve(options: &FloorOptions) -> io::Result<()> {
 fn tls_acceptor(certificate: &Path, key: &Path) -> io::Result<TlsAcceptor> {
     let certificate = CertificateDer::from_pem_file(certificate).map_err(io::Error::other)?;
     let key = PrivateKeyDer::from_pem_file(key).map_err(io::Error::other)?;
-    let config = ServerConfig::builder_with_provider(posthorn_runtime::tls::provider())
+    let config = ServerConfig::builder_with_provider(posthorn_tls::provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .with_no_client_auth()

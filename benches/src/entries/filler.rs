@@ -41,7 +41,7 @@ pub fn orders_path(config: &Path) -> PathBuf {
 /// Runs until the process is killed.
 pub async fn serve(path: &Path) -> Result<(), Box<dyn Error>> {
     let config = Config::load(path).map_err(|errors| format!("{errors:?}"))?;
-    let _log = posthorn_runtime::telemetry::start_log(&config.log)?;
+    let _log = posthorn_telemetry::start_log(&config.log)?;
     let node = Node::start(config, PROTOCOL_VERSIONS).await?;
     let at = node.listening();
     println!("listening edge={} api={} admin={}", at.edge, at.api, at.admin);

@@ -35,7 +35,7 @@ pub async fn serve(path: &Path, shape: &str) -> Result<(), Box<dyn Error>> {
         observer::install();
     }
     let config = Config::load(path).map_err(|errors| format!("{errors:?}"))?;
-    let _log = posthorn_runtime::telemetry::start_log(&config.log)?;
+    let _log = posthorn_telemetry::start_log(&config.log)?;
     let mut node = Node::start(config, PROTOCOL_VERSIONS).await?;
     // A node keeps a part of its capacity from new clients.
     let listener = node.listen_in_memory(u64::from(shape.clients) * 9 / 8);

@@ -42,7 +42,7 @@ use posthorn_proto::v1::ban_service_server::BanServiceServer;
 use posthorn_proto::v1::connection_service_server::ConnectionServiceServer;
 use posthorn_proto::v1::deployment_service_server::DeploymentServiceServer;
 use posthorn_proto::v1::group_service_server::GroupServiceServer;
-use posthorn_runtime::tls::ServerTls;
+use posthorn_tls::ServerTls;
 use tokio::net::TcpListener;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;

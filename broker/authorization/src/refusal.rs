@@ -12,7 +12,7 @@ use posthorn_auth::sigv4::VerifyError;
 use posthorn_auth::throttle::Throttled;
 use posthorn_auth::usage_plan::UsagePlanRejection;
 use posthorn_integration::key_sets::NotVerified;
-use posthorn_runtime::telemetry::{HandshakeOutcome, Refused};
+use posthorn_telemetry::{HandshakeOutcome, Refused};
 
 use crate::hubs::HubError;
 use crate::jwt::TokenRejection;

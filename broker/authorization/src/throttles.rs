@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use posthorn_auth::throttle::{Sender, SenderBuckets, SenderId, SharedBucket, Throttle, Throttled};
-use posthorn_runtime::telemetry::RateLimit;
+use posthorn_telemetry::RateLimit;
 
 /// The buckets for the users of a stage are spread over this many locks.
 const SHARDS: usize = 64;

@@ -27,7 +27,7 @@ use posthorn_api_gateway::proxies::Proxies;
 use posthorn_auth::throttle::{Sender, SharedBucket, Throttle};
 use posthorn_authorization::throttles::sender_id;
 use posthorn_config::node::EdgeSettings;
-use posthorn_runtime::telemetry::Refused;
+use posthorn_telemetry::Refused;
 use posthorn_types::network::Network;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, Semaphore};

@@ -9,7 +9,7 @@
 use std::time::Instant;
 
 use posthorn_engine::delivery::ConnectionHandle;
-use posthorn_runtime::telemetry::Refused;
+use posthorn_telemetry::Refused;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::Edge;

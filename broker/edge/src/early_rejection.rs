@@ -4,7 +4,7 @@
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_api_gateway::outcome::handshake::HandshakeEnd;
 use posthorn_api_gateway::route::table::RouteKey;
-use posthorn_runtime::telemetry::{HandshakeOutcome, Newcomer, Refused};
+use posthorn_telemetry::{HandshakeOutcome, Newcomer, Refused};
 
 use crate::Edge;
 use crate::request::{HandshakeHead, HandshakeKind};

@@ -18,9 +18,9 @@ use posthorn_connection::{Action, Connection};
 use posthorn_engine::delivery::ConnectionHandle;
 use posthorn_engine::entry_points::Engine;
 use posthorn_engine::sessions::tail::TailEventKind;
-use posthorn_runtime::telemetry::FloodMeter;
 use posthorn_session::Session;
 use posthorn_session::requests::login::Login;
+use posthorn_telemetry::FloodMeter;
 use posthorn_types::close::CloseCause;
 use posthorn_types::connect_outcome::ConnectOutcome;
 use posthorn_types::message::websocket::Message;
@@ -252,8 +252,8 @@ mod tests {
     use posthorn_engine::services::Services;
     use posthorn_fabric::{DevAuthority, Fabric, FabricSettings};
     use posthorn_integration::network::egress::EgressPolicy;
-    use posthorn_runtime::telemetry::{Metrics, Registry};
     use posthorn_stages::{ReloadState, Stages};
+    use posthorn_telemetry::{Metrics, Registry};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
     use tokio_util::io::InspectReader;
@@ -337,7 +337,7 @@ mod tests {
         let settings = FabricSettings::new(address, config.node.id, name, files);
         let fabric = Fabric::bind(settings, metrics.fabric.clone()).unwrap();
         let advertised = fabric.local_address().to_string().into();
-        let load = posthorn_runtime::load::Load::new(metrics.load.clone());
+        let load = posthorn_telemetry::load::Load::new(metrics.load.clone());
         let started = Consensus::start(
             &config.node,
             &config.cluster,

@@ -3,10 +3,8 @@
 use posthorn_api_gateway::access_log::failure::ResponseType;
 use posthorn_api_gateway::event::handshake::HandshakeParts;
 use posthorn_authorization::refusal::ClientRejection;
-use posthorn_runtime::telemetry::{
-    SpanKind, TRACEPARENT, TRACESTATE, TraceSpan, parse_client_traceparent,
-};
 use posthorn_stages::request_record::set_connection;
+use posthorn_telemetry::{SpanKind, TRACEPARENT, TRACESTATE, TraceSpan, parse_client_traceparent};
 use posthorn_types::connection_info::ConnectionInfo;
 
 /// Begins the span, and replaces the client's `traceparent` header with the span's context. If

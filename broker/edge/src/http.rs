@@ -17,7 +17,7 @@ use std::net::IpAddr;
 
 use posthorn_api::{IDLE_MAX, IDLE_MIN, Remote};
 use posthorn_api_gateway::proxies::{ForwardingChain, Proxies};
-use posthorn_runtime::telemetry::Refused;
+use posthorn_telemetry::Refused;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 

@@ -10,8 +10,8 @@
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_api_gateway::outcome::handshake::HandshakeEnd;
 use posthorn_authorization::hubs;
-use posthorn_runtime::telemetry::Newcomer;
 use posthorn_stages::wrong_address::WrongAddress;
+use posthorn_telemetry::Newcomer;
 
 use crate::http::client_origin;
 use crate::request::{HEADERS_MAX, HeadError, Headers};

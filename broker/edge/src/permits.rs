@@ -11,7 +11,7 @@ use std::sync::Arc;
 use metrics::Gauge;
 use parking_lot::Mutex;
 use posthorn_base::count_limit::CountPermit;
-use posthorn_runtime::telemetry::{GaugeGuard, Refused};
+use posthorn_telemetry::{GaugeGuard, Refused};
 use posthorn_types::limits::fair_share::{FairShare, NoSlot, TooManyOfAddress};
 
 /// The permits that a socket holds while it is open.

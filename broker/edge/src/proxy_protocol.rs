@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use posthorn_runtime::telemetry::Refused;
+use posthorn_telemetry::Refused;
 use ppp::{HeaderResult, v1, v2};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use posthorn_authorization::refusal::{ACCESS_DENIED, ClientRejection, RejectedHandshake};
 use posthorn_engine::backends::connect_answer::ConnectResponse;
-use posthorn_runtime::telemetry::Refused;
+use posthorn_telemetry::Refused;
 use posthorn_types::connection_info::ConnectionInfo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use posthorn_base::count_limit::CountPermit;
 use posthorn_connection::Action;
 use posthorn_engine::sessions::recovery::{RecoveryRequest, ReleasedConnection};
-use posthorn_runtime::telemetry::GaugeGuard;
 use posthorn_session::Session;
+use posthorn_telemetry::GaugeGuard;
 use posthorn_types::close::CloseCause;
 use posthorn_types::message::websocket::MessageVolume;
 

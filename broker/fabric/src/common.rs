@@ -7,7 +7,7 @@
 use std::sync::{Arc, OnceLock};
 
 use posthorn_base::batch::Batches;
-use posthorn_runtime::telemetry::FabricMetrics;
+use posthorn_telemetry::FabricMetrics;
 use posthorn_types::ids::{DiskId, NodeId};
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, watch};

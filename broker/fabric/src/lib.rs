@@ -58,7 +58,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use posthorn_runtime::telemetry::{FabricMetrics, Purpose};
+use posthorn_telemetry::{FabricMetrics, Purpose};
 use posthorn_types::ids::{CellId, DiskId, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};

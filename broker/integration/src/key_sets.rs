@@ -20,7 +20,7 @@ use posthorn_auth::jwt::{
 };
 use posthorn_base::text_file;
 use posthorn_config::access::jwt::{ApiServer, JwtSettings, KeyFormat, KeySource};
-use posthorn_runtime::tls::{BackendTls, PEM_BYTES_MAX, read_roots};
+use posthorn_tls::{BackendTls, PEM_BYTES_MAX, read_roots};
 use serde::Deserialize;
 use tokio::sync::watch;
 use tracing::{info, warn};

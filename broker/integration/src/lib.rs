@@ -34,7 +34,7 @@ use posthorn_api_gateway::media_type::{DATA_TYPE_HEADER, MediaType};
 use posthorn_base::workload::Workload;
 use posthorn_config::api::{CustomBackend, HttpAddress, IntegrationKind, IntegrationSettings};
 use posthorn_config::node::aws::AwsSettings;
-use posthorn_runtime::telemetry::{Called, GaugeGuard, Metrics};
+use posthorn_telemetry::{Called, GaugeGuard, Metrics};
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::limits::budget::Allowance;
 use posthorn_types::message::content::{Content, ContentError, DataType, Metadata};

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use posthorn_runtime::telemetry::Streams;
+use posthorn_telemetry::Streams;
 
 /// The exit codes of every subcommand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

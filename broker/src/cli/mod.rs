@@ -25,7 +25,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use posthorn_auth::origin::{NotAnOriginRule, OriginRule};
 use posthorn_config::releases::Release;
 use posthorn_fabric::{PROTOCOL_VERSIONS, ProtocolVersions};
-use posthorn_runtime::telemetry::Streams;
+use posthorn_telemetry::Streams;
 use posthorn_types::ids::{ClusterName, NotAClusterName};
 
 use crate::cli::api_client::access::ApiArguments;
@@ -368,7 +368,7 @@ pub fn command() -> clap::Command {
 pub fn run() -> ExitCode {
     let arguments = parse().unwrap_or_else(|error| error.exit());
     let serves_clients = matches!(arguments.command, Command::Serve { .. } | Command::Dev(_));
-    posthorn_runtime::tls::install_default_provider();
+    posthorn_tls::install_default_provider();
 
     // In `serve` and `dev`, output is queued, so that a stalled reader blocks nothing.
     let streams = if serves_clients { Streams::start().map(Some) } else { Ok(None) };

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::io::{self, Write as _};
 
 use posthorn_config::ConfigErrors;
-use posthorn_runtime::telemetry::Streams;
+use posthorn_telemetry::Streams;
 use serde_json::Value;
 
 use crate::cli::Exit;

@@ -8,7 +8,7 @@ use std::path::Path;
 use posthorn_base::draining::Draining;
 use posthorn_config::Config;
 use posthorn_fabric::{FabricError, ProtocolVersions};
-use posthorn_runtime::telemetry::start_log;
+use posthorn_telemetry::start_log;
 use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};

@@ -7,7 +7,7 @@ use posthorn_config::Config;
 use posthorn_config::node::tls::TlsSettings;
 use posthorn_engine::cells::CellSetup;
 use posthorn_fabric::{self as fabric, FabricError, TlsFiles};
-use posthorn_runtime::tls::{
+use posthorn_tls::{
     BackendTls, FileError, ServerTls, check_period, first_expiry, public_roots, read_chain,
     read_roots,
 };

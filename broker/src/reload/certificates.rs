@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use posthorn_base::clock::epoch_ms;
 use posthorn_engine::entry_points::tls_failures;
 use posthorn_fabric::{self as fabric, Fabric};
-use posthorn_runtime::telemetry::show_certificate_state;
-use posthorn_runtime::tls::{BackendTls, FileError, ServerTls, TlsError};
+use posthorn_telemetry::show_certificate_state;
+use posthorn_tls::{BackendTls, FileError, ServerTls, TlsError};
 use posthorn_types::timestamps::IsoTime;
 use tracing::warn;
 

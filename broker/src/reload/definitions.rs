@@ -17,8 +17,8 @@ use posthorn_engine::cells::CellSetup;
 use posthorn_engine::deployments::StageKeeper;
 use posthorn_engine::entry_points::Engine;
 use posthorn_engine::operator::LoadedFiles;
-use posthorn_runtime::telemetry::{check_log, reload_log};
-use posthorn_runtime::tls::{BackendTls, FileError};
+use posthorn_telemetry::{check_log, reload_log};
+use posthorn_tls::{BackendTls, FileError};
 use tracing::{info, warn};
 
 use super::{Reload, ReloadOutcome, ReloadRejection, ReloadReports, label_of};

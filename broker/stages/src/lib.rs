@@ -53,7 +53,7 @@ use posthorn_config::output::definitions::address_in_stage;
 use posthorn_integration::key_sets::KeySets;
 use posthorn_integration::network::egress::EgressPolicy;
 use posthorn_integration::{BackendClients, Integration};
-use posthorn_runtime::telemetry::{
+use posthorn_telemetry::{
     Destination, LazyRouteMetrics, Metrics, SeriesOwner, StageMetrics, ThrottleMetrics,
     api_history_bytes,
 };

@@ -26,7 +26,7 @@ use posthorn_authorization::refusal::{ClientRejection, RejectedHandshake};
 use posthorn_base::clock::epoch_ms;
 use posthorn_base::ids::request;
 use posthorn_integration::{CallError, CallReport, IntegrationResponse};
-use posthorn_runtime::telemetry::{
+use posthorn_telemetry::{
     AccessLog, CallResult, HandshakeOutcome, Newcomer, Recording, Refused, RouteMetrics, TraceSpan,
 };
 use posthorn_types::connection_info::ConnectionInfo;

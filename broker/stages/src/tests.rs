@@ -1,6 +1,6 @@
 //! Tests for the parts of a stage that survive a reload.
 
-use posthorn_runtime::telemetry::Registry;
+use posthorn_telemetry::Registry;
 
 use super::*;
 

@@ -13,7 +13,7 @@ use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason, 
 use posthorn_api_gateway::outcome::handshake::HandshakeEnd;
 use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::clock;
-use posthorn_runtime::telemetry::Newcomer;
+use posthorn_telemetry::Newcomer;
 use posthorn_types::spelling::is_near;
 
 use crate::{Stage, Stages};

@@ -249,7 +249,7 @@ async fn proxy_with_tls(folder: &Path, host: &'static str, backend: SocketAddr) 
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
     let key = PrivateKeyDer::from_pem_file(folder.join("backend.key")).unwrap();
-    let provider = posthorn_runtime::tls::provider();
+    let provider = posthorn_tls::provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -21,7 +21,7 @@ use posthorn_proto::cluster::v1::{
     RaftVote, RemoveRequest, TailCall,
 };
 use posthorn_proto::v1::RemoveNodeRequest;
-use posthorn_runtime::telemetry::{FabricMetrics, Registry};
+use posthorn_telemetry::{FabricMetrics, Registry};
 use posthorn_types::ids::{ClusterName, DiskId, NodeId};
 use prost::Message as _;
 use tokio::sync::oneshot;

@@ -9,7 +9,7 @@ use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::issuer::{Issuer, SigningKey, key_set};
 use posthorn_chaos::management::{ManagementClient, now_ms};
-use posthorn_runtime::tls::{provider, read_chain, read_key};
+use posthorn_tls::{provider, read_chain, read_key};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;

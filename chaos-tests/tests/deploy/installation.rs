@@ -15,7 +15,7 @@ use posthorn_chaos::cluster::unique_loopback_ip;
 use posthorn_chaos::placeholders::fill_token_hashes;
 use posthorn_chaos::process::{Launch, Process, binary};
 use posthorn_chaos::tools;
-use posthorn_runtime::tls::{provider, read_chain, read_roots};
+use posthorn_tls::{provider, read_chain, read_roots};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::UnixTime;

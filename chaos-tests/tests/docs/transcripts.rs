@@ -392,9 +392,7 @@ fn only_warnings_about_stalls_are_ignored() {
     assert!(is_ignored(
         "… WARN posthorn_fabric::datagrams::socket: the link from a peer is broken; using"
     ));
-    assert!(!is_ignored(
-        "… WARN posthorn_runtime::tls::files: every user can read this private key"
-    ));
+    assert!(!is_ignored("… WARN posthorn_tls::files: every user can read this private key"));
 }
 
 /// Replaces the page's addresses and IDs in input by the actual ones.

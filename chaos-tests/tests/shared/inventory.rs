@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
-use posthorn_runtime::telemetry::{Exporter, Metrics, Registry};
+use posthorn_telemetry::{Exporter, Metrics, Registry};
 
 /// The prefix of metrics about the process, which a library exports.
 const PROCESS: &str = "process_";

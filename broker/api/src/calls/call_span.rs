@@ -5,7 +5,7 @@
 
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use posthorn_runtime::telemetry::{SpanKind, TRACEPARENT, TraceSpan, parse_traceparent};
+use posthorn_telemetry::{SpanKind, TRACEPARENT, TraceSpan, parse_traceparent};
 use posthorn_types::ids::ConnectionId;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};

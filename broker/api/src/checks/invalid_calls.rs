@@ -12,8 +12,8 @@ use posthorn_auth::principal::Verb;
 use posthorn_authorization::callers::Caller;
 use posthorn_engine::entry_points::Engine;
 use posthorn_proto::v1::Audience;
-use posthorn_runtime::telemetry::RejectionCause;
 use posthorn_stages::Stage;
+use posthorn_telemetry::RejectionCause;
 use tonic::{Code, Status};
 
 use crate::checks::bodies::BodyError;

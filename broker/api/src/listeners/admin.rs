@@ -12,7 +12,7 @@ use posthorn_api_gateway::address::is_local_host;
 use posthorn_authorization::callers::Callers;
 use posthorn_config::node::AdminSettings;
 use posthorn_engine::operator::Operator;
-use posthorn_runtime::telemetry::{Exporter, ListenerMetrics};
+use posthorn_telemetry::{Exporter, ListenerMetrics};
 use tokio::net::TcpListener;
 
 use crate::checks::callers::remote::{Remote, log_rejected_credential};

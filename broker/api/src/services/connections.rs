@@ -21,7 +21,7 @@ use posthorn_proto::v1::{
     PostToConnectionRequest, PostToConnectionResponse, PostToConnectionsRequest,
     PostToConnectionsResponse,
 };
-use posthorn_runtime::telemetry::TraceSpan;
+use posthorn_telemetry::TraceSpan;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::limits::call_memory::CallMemoryCharge;
 use posthorn_types::message::idempotency::IdempotencyKey;

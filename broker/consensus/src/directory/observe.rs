@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver as _;
-use posthorn_runtime::telemetry::Metrics;
+use posthorn_telemetry::Metrics;
 use posthorn_types::ids::NodeRun;
 
 use crate::Consensus;

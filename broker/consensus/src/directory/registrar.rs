@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use posthorn_cluster::directory::update_batcher::{ChangeNumber, DirectoryChange, UpdateBatcher};
 use posthorn_cluster::directory::{Applied, DirectoryCommand, RunUpdate};
-use posthorn_runtime::telemetry::Metrics;
+use posthorn_telemetry::Metrics;
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout_at;

@@ -31,8 +31,8 @@ use posthorn_cluster::leases::liveness::FailureDetector;
 use posthorn_cluster::membership::zones::Zones;
 use posthorn_config::node::ClusterSettings;
 use posthorn_proto::cluster::v1::{BeatAnswer, BeatRequest, ReadIndexAnswer};
-use posthorn_runtime::load::grid;
-use posthorn_runtime::telemetry::Metrics;
+use posthorn_telemetry::Metrics;
+use posthorn_telemetry::load::grid;
 use posthorn_types::ids::{NodeId, NodeRun};
 use tracing::{info, warn};
 

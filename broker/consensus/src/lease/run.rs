@@ -22,7 +22,7 @@ use posthorn_cluster::membership::promotions::PromotionWait;
 use posthorn_config::node::ClusterSettings;
 use posthorn_fabric::{Fabric, Peer};
 use posthorn_proto::cluster::v1::BeatRequest;
-use posthorn_runtime::load::{Load, grid};
+use posthorn_telemetry::load::{Load, grid};
 use posthorn_types::ids::{DiskId, NodeRun};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};

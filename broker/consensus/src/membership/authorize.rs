@@ -24,7 +24,7 @@ use posthorn_proto::cluster::v1 as wire;
 use posthorn_proto::cluster::v1::Method;
 use posthorn_proto::cluster::v1::command::Command;
 use posthorn_proto::cluster::v1::owner_reply::Outcome;
-use posthorn_runtime::telemetry::{Metrics, RefusalCause};
+use posthorn_telemetry::{Metrics, RefusalCause};
 use posthorn_types::ids::NodeId;
 use prost::Message as _;
 use tracing::warn;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use posthorn_cluster::membership::candidates::JoinResponse;
 use posthorn_fabric::Peer;
 use posthorn_proto::cluster::v1::Method;
-use posthorn_runtime::load::grid;
+use posthorn_telemetry::load::grid;
 use posthorn_types::ids::NodeId;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};

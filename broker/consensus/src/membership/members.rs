@@ -30,8 +30,8 @@ use posthorn_cluster::membership::{
     MembershipChange, MembershipPlanner, MembershipRules, RemoveError,
 };
 use posthorn_config::node::{ClusterSettings, NodeSettings};
-use posthorn_runtime::load::grid;
-use posthorn_runtime::telemetry::{MembershipStep, Metrics};
+use posthorn_telemetry::load::grid;
+use posthorn_telemetry::{MembershipStep, Metrics};
 use posthorn_types::ids::{DiskId, NodeId};
 use tracing::{info, warn};
 

@@ -23,7 +23,7 @@ use posthorn_cluster::membership::versions::{
 };
 use posthorn_fabric::{Fabric, Peer};
 use posthorn_proto::cluster::v1::Method;
-use posthorn_runtime::telemetry::RefusalCause;
+use posthorn_telemetry::RefusalCause;
 use posthorn_types::ids::{DiskId, NodeId};
 use tracing::info;
 

@@ -27,8 +27,8 @@ use parking_lot::Mutex;
 use posthorn_cluster::directory::{Directory, DirectoryCommand, VERSION_MIN};
 use posthorn_config::node::ClusterSettings;
 use posthorn_fabric::{Fabric, ProtocolVersions};
-use posthorn_runtime::load::grid;
-use posthorn_runtime::telemetry::{Metrics, RefusalCause};
+use posthorn_telemetry::load::grid;
+use posthorn_telemetry::{Metrics, RefusalCause};
 use posthorn_types::ids::{NodeId, NodeRun};
 use tracing::{info, warn};
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use posthorn_config::node::ClusterSettings;
-use posthorn_runtime::telemetry::Metrics;
+use posthorn_telemetry::Metrics;
 use tracing::warn;
 
 use crate::Consensus;

@@ -1,7 +1,7 @@
 //! The TCP socket below a client's byte stream.
 
 use posthorn_fabric::PeerStream;
-use posthorn_runtime::tls::TlsStream;
+use posthorn_tls::TlsStream;
 use tokio::net::TcpStream;
 
 /// A byte stream that may run over a TCP socket of this node.

@@ -16,9 +16,9 @@ use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::ids::{request, x_ray_id};
 use posthorn_delivery::owner_check::OwnerCheck;
 use posthorn_integration::{CallReport, Gate};
-use posthorn_runtime::telemetry::{SpanKind, TraceSpan};
 use posthorn_stages::Stage;
 use posthorn_stages::request_record::RequestRecord;
+use posthorn_telemetry::{SpanKind, TraceSpan};
 use posthorn_types::connect_outcome::ConnectOutcome;
 
 use crate::backends::call::call_backend;

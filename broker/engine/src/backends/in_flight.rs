@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use posthorn_api_gateway::route::error_frame::ErrorFrame;
-use posthorn_runtime::telemetry::RouteMetrics;
 use posthorn_session::messages::outgoing::WhenFull;
+use posthorn_telemetry::RouteMetrics;
 use posthorn_types::message::content::Content;
 use posthorn_types::message::outcome::Outcome;
 use posthorn_types::message::post::PostBody;

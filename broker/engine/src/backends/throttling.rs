@@ -10,10 +10,10 @@ use std::time::Instant;
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_auth::throttle::{Sender, SenderId, Throttle};
 use posthorn_authorization::throttles::{RateLimiter, UserLimiter, sender_id};
-use posthorn_runtime::telemetry::RateLimit;
 use posthorn_session::Session;
 use posthorn_session::requests::pending_messages::PendingMessages;
 use posthorn_stages::{Route, Stage};
+use posthorn_telemetry::RateLimit;
 use posthorn_types::close::CloseCause;
 
 use crate::delivery::ConnectionHandle;

@@ -20,7 +20,7 @@ use posthorn_cluster::bans::agreement::BanEffect;
 use posthorn_cluster::bans::{Ban, BanClose, BanKey, BanSubject, Banned, ClientIdentity};
 use posthorn_cluster::directory::{Applied, BanChange};
 use posthorn_consensus::Consensus;
-use posthorn_runtime::telemetry::Metrics;
+use posthorn_telemetry::Metrics;
 use posthorn_types::ids::CellId;
 use posthorn_types::message::idempotency::IdempotencyKey;
 use posthorn_types::message::outcome::DeliverError;

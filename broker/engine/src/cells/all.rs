@@ -26,7 +26,7 @@ use posthorn_delivery::host::BoxThen;
 use posthorn_delivery::request::BroadcastOutcome;
 use posthorn_proto::cluster::v1::cell_call::Action;
 use posthorn_proto::cluster::v1::{CellAnswer, CellProbe};
-use posthorn_runtime::telemetry::{SpanKind, TraceSpan};
+use posthorn_telemetry::{SpanKind, TraceSpan};
 use posthorn_types::ids::CellId;
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::outcome::{CellFault, DeliverError, KeptInCell, Reached};

@@ -20,7 +20,7 @@ use posthorn_config::node::cell::CellUrl;
 use posthorn_consensus::Consensus;
 use posthorn_proto::cluster::v1::cell_service_client::CellServiceClient;
 use posthorn_proto::cluster::v1::{CellAnswers, CellCalls, CellHello};
-use posthorn_runtime::tls::BackendTls;
+use posthorn_tls::BackendTls;
 use posthorn_types::ids::CellId;
 use posthorn_types::message::outcome::CellFault;
 use tokio::net::TcpStream;

@@ -11,7 +11,7 @@ use posthorn_auth::scope::Scope;
 use posthorn_delivery::host::Then;
 use posthorn_proto::cluster::v1::cell_call::Action;
 use posthorn_proto::cluster::v1::{CellAnswer, FilteredCommand, FinishedAttempt};
-use posthorn_runtime::telemetry::{SpanKind, TraceSpan};
+use posthorn_telemetry::{SpanKind, TraceSpan};
 use posthorn_types::ids::{CellId, ConnectionId, NodeRun};
 use posthorn_types::message::command::{AudienceRequest, Command, ConnectionRequest};
 use posthorn_types::message::outcome::{CommandOutcome, DeliverError, Outcome, Reached};

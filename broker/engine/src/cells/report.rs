@@ -11,7 +11,7 @@ use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason, 
 use posthorn_base::clock::epoch_ms;
 use posthorn_delivery::host::BoxThen;
 use posthorn_proto::cluster::v1::CellAnswer;
-use posthorn_runtime::telemetry::{CellMetrics, CellOutcome};
+use posthorn_telemetry::{CellMetrics, CellOutcome};
 use posthorn_types::ids::{CellId, ConnectionId};
 use posthorn_types::message::outcome::{DeliverError, Unavailable};
 

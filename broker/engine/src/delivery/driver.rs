@@ -29,10 +29,10 @@ use posthorn_delivery::host::{
 };
 use posthorn_delivery::request::{Broadcast, PeerRequest, PeerResponse, Reply, ResponseHandler};
 use posthorn_fabric::{Destination, Fabric, LANES};
-use posthorn_runtime::load::Load;
-use posthorn_runtime::telemetry::{Metrics, Posted, api_history_bytes};
 use posthorn_session::Accepted;
 use posthorn_session::messages::outgoing::Outgoing;
+use posthorn_telemetry::load::Load;
+use posthorn_telemetry::{Metrics, Posted, api_history_bytes};
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::{NodeId, NodeRun};
 use posthorn_types::message::command::{AudienceRequest, ConnectionRequest};

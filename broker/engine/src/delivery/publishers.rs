@@ -33,11 +33,9 @@ use posthorn_delivery::groups::admission::{
 };
 use posthorn_delivery::host::BoxThen;
 use posthorn_delivery::owner_check::OwnerCheck;
-use posthorn_runtime::load::Load;
-use posthorn_runtime::telemetry::{
-    GaugeGuard, HotGroups, Metrics, SpanKind, StageMetrics, TraceSpan,
-};
 use posthorn_stages::request_record::set_connection;
+use posthorn_telemetry::load::Load;
+use posthorn_telemetry::{GaugeGuard, HotGroups, Metrics, SpanKind, StageMetrics, TraceSpan};
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::content::Content;
 use posthorn_types::message::history::HistoryError;

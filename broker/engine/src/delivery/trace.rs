@@ -3,9 +3,9 @@
 
 use posthorn_delivery::host::{BoxThen, Responder};
 use posthorn_proto::cluster::v1 as wire;
-use posthorn_runtime::telemetry::{SpanKind, TraceSpan};
 use posthorn_session::{Accepted, Queued};
 use posthorn_stages::request_record::set_connection;
+use posthorn_telemetry::{SpanKind, TraceSpan};
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::NodeId;
 use posthorn_types::message::command::AudienceRequest;

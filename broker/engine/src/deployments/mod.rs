@@ -26,7 +26,7 @@
 //! * Grants, which limit the backends and secrets of a deployed API: `config/deployed/grants` and
 //!   `fence`.
 //! * Memory: `config/deployed/footprint`, `core/cluster/deployments/memory`, `trial`.
-//! * Metrics: `runtime/telemetry/registry/series_owner` and `scrapers`.
+//! * Metrics: `telemetry/registry/series_owner` and `scrapers`.
 
 pub mod export;
 mod participant;

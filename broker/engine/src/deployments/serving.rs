@@ -25,10 +25,8 @@ use posthorn_config::output::definitions::digest_of;
 use posthorn_consensus::Consensus;
 use posthorn_delivery::host::BoxThen;
 use posthorn_proto::v1::DeploymentProblem;
-use posthorn_runtime::telemetry::{
-    show_deployed_stages, show_deployment_memory, show_deployment_problems,
-};
 use posthorn_stages::{ReloadState, Stages};
+use posthorn_telemetry::{show_deployed_stages, show_deployment_memory, show_deployment_problems};
 use posthorn_types::close::CloseFrame;
 use posthorn_types::message::topic::{Audience, Topic};
 use serde_json::json;

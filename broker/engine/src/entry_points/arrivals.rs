@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{Either, select};
 use posthorn_base::count_limit::{CountPermit, KeyedCountLimit};
 use posthorn_base::draining::Draining;
-use posthorn_runtime::telemetry::Metrics;
+use posthorn_telemetry::Metrics;
 use posthorn_types::message::history::Arrival;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::topic::Topic;

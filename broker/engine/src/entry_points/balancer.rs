@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use posthorn_base::clock::epoch_ms;
 use posthorn_cluster::balance::{Balance, BalanceDecision, BalanceRules, ConnectionCounts};
 use posthorn_config::node::balance::BalanceSettings;
-use posthorn_runtime::load::grid;
+use posthorn_telemetry::load::grid;
 use posthorn_types::close::{CloseCause, CloseFrame};
 use posthorn_types::ids::ConnectionId;
 use tracing::{info, warn};

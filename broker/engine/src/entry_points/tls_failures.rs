@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason, excerpt};
 use posthorn_base::clock::epoch_ms;
-use posthorn_runtime::telemetry::{Label as _, TlsCause, TlsListener};
-use posthorn_runtime::tls::HandshakeFailure;
+use posthorn_telemetry::{Label as _, TlsListener};
+use posthorn_tls::HandshakeFailure;
+use posthorn_tls::TlsCause;
 use tracing::{debug, warn};
 
 use crate::entry_points::Engine;

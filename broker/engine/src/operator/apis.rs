@@ -24,7 +24,7 @@ use posthorn_proto::v1::{
     ApiSummary, Cluster, GetTrafficResponse, ListApisResponse, RouteSummary, StageSummary,
     StageTraffic, TrafficPoint,
 };
-use posthorn_runtime::telemetry::DURATION_BOUNDS_S;
+use posthorn_telemetry::DURATION_BOUNDS_S;
 use prost::Message as _;
 use serde_json::Value;
 

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use posthorn_base::clock::epoch_ms;
 use posthorn_proto::cluster::v1::{Method, StatusRequest};
 use posthorn_proto::v1::Departure;
-use posthorn_runtime::load::grid;
+use posthorn_telemetry::load::grid;
 use posthorn_types::ids::{NodeId, NodeRun};
 use prost::Message as _;
 

@@ -9,7 +9,7 @@ use posthorn_config::Config;
 use posthorn_fabric::CallError;
 use posthorn_proto::cluster::v1::Method;
 use posthorn_proto::v1::GetDiagnosticsResponse;
-use posthorn_runtime::telemetry::Exporter;
+use posthorn_telemetry::Exporter;
 use posthorn_types::ids::NodeId;
 use tokio::task::spawn_blocking;
 

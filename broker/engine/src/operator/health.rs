@@ -2,7 +2,7 @@
 //! The alert `PosthornStageFails` has the same conditions.
 //!
 //! Each node counts the clients that it has served, rejected and failed
-//! (`runtime/telemetry/metrics/clients`). A client counts at most once a minute for each outcome.
+//! (`telemetry/metrics/clients`). A client counts at most once a minute for each outcome.
 //! `traffic` keeps these counts for an hour, and this module decides from them. The counts
 //! `served`, `rejected` and `failed` cover the last two minutes. For posts and for the ends of
 //! connections, they count each event, and the clients are counted beside them.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use posthorn_base::clock::epoch_ms;
 use posthorn_config::Config;
 use posthorn_proto::v1::{CertificateStatus, NodeStatus};
-use posthorn_runtime::telemetry::show_digests;
+use posthorn_telemetry::show_digests;
 
 /// The files that this node has loaded, and its errors about newer ones. These errors must not
 /// quote secrets.

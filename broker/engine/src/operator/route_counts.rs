@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use posthorn_proto::cluster::v1::RouteCount;
-use posthorn_runtime::telemetry::{RouteId, RouteTotals, route_totals};
+use posthorn_telemetry::{RouteId, RouteTotals, route_totals};
 
 /// The time between two readings.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -72,7 +72,7 @@ pub(super) fn count_requests(route: &str, growth: &RouteTotals) -> RouteCount {
 
 #[cfg(test)]
 mod tests {
-    use posthorn_runtime::telemetry::{SeriesOwner, StageMetrics};
+    use posthorn_telemetry::{SeriesOwner, StageMetrics};
 
     use super::*;
 

@@ -8,7 +8,7 @@ use posthorn_cluster::directory::Directory;
 use posthorn_cluster::drain::ShutdownPhase;
 use posthorn_consensus::NotReady;
 use posthorn_proto::v1::{Drain, DrainPhase, MessageCounts, NodeState, NodeStatus};
-use posthorn_runtime::load::grid;
+use posthorn_telemetry::load::grid;
 use posthorn_types::ids::CellId;
 
 use crate::operator::Operator;

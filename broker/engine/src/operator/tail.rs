@@ -15,7 +15,7 @@ use posthorn_fabric::{CallError, Peer, Refusal};
 use posthorn_proto::cluster::v1::tail_answer::Outcome;
 use posthorn_proto::cluster::v1::{Method, TailAnswer, TailCall};
 use posthorn_proto::v1::{TailEvent, TailResponse};
-use posthorn_runtime::telemetry::{Closed, Label as _};
+use posthorn_telemetry::{Closed, Label as _};
 use posthorn_types::close::CloseFrame;
 use posthorn_types::ids::{ConnectionId, NodeId};
 use posthorn_types::message::outcome::DeliverError;

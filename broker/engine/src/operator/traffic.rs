@@ -21,7 +21,7 @@ use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::clock::epoch_ms;
 use posthorn_proto::cluster::v1::{ClientCounts, MinuteActivity, OutcomeCounts, StageCount};
 use posthorn_proto::v1::{TrafficDetails, TrafficPoint};
-use posthorn_runtime::telemetry::{
+use posthorn_telemetry::{
     ByOutcome, ClientTotals, Closed, IntervalCounts, Label as _, RouteId, RouteTotals, StageId,
     end_interval, final_route_totals, open_interval, route_totals,
 };

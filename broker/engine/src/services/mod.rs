@@ -6,9 +6,9 @@ use arc_swap::ArcSwap;
 use posthorn_base::draining::Draining;
 use posthorn_consensus::Consensus;
 use posthorn_fabric::Fabric;
-use posthorn_runtime::load::Load;
-use posthorn_runtime::telemetry::Metrics;
 use posthorn_stages::Stages;
+use posthorn_telemetry::Metrics;
+use posthorn_telemetry::load::Load;
 
 /// The stages that the node serves now. A reload of the configuration or a deployment replaces
 /// them.

@@ -8,7 +8,7 @@ mod task_waker;
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
 
-use posthorn_runtime::telemetry::StageMetrics;
+use posthorn_telemetry::StageMetrics;
 
 use crate::sessions::recovery::{RELEASE_MAX, RecoveryRequest, ReleasedConnection, ResumeState};
 use crate::sessions::tail::TailSubscribers;

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use posthorn_base::batch::take_turns;
-use posthorn_runtime::telemetry::{GaugeGuard, Label as _, Purpose, RefusalCause};
+use posthorn_telemetry::{GaugeGuard, Label as _, Purpose, RefusalCause};
 use posthorn_types::ids::NodeId;
 use quinn::{Connection, ConnectionError, Endpoint, Incoming, VarInt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

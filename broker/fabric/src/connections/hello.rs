@@ -15,7 +15,7 @@ use std::str::FromStr;
 
 use posthorn_cluster::directory::{VERSION_7, VERSION_MIN};
 use posthorn_proto::cluster::v1::Hello;
-use posthorn_runtime::telemetry::RefusalCause;
+use posthorn_telemetry::RefusalCause;
 use posthorn_types::ids::{CellId, DiskId, NodeId};
 
 /// The ID of a cluster: random, fixed when the cluster was created.

@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use posthorn_base::clock::epoch_ms;
-use posthorn_runtime::load::grid;
-use posthorn_runtime::telemetry::Purpose;
+use posthorn_telemetry::Purpose;
+use posthorn_telemetry::load::grid;
 use posthorn_types::ids::{DiskId, NodeId};
 use quinn::Connection;
 

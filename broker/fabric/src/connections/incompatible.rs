@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use posthorn_runtime::telemetry::RefusalCause;
+use posthorn_telemetry::RefusalCause;
 use posthorn_types::ids::NodeId;
 use tokio::sync::watch;
 

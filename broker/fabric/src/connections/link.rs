@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, select_ok};
-use posthorn_runtime::telemetry::{GaugeGuard, Label as _, Purpose, RefusalCause};
+use posthorn_telemetry::{GaugeGuard, Label as _, Purpose, RefusalCause};
 use posthorn_types::ids::{DiskId, NodeId};
 use quinn::{ConnectError, Connection, ConnectionError, Endpoint};
 use tokio::sync::{mpsc, watch};

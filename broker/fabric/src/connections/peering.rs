@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use posthorn_proto::cluster::v1::Hello;
-use posthorn_runtime::telemetry::RefusalCause;
+use posthorn_telemetry::RefusalCause;
 use posthorn_types::ids::NodeId;
 use quinn::{Connection, ConnectionError, ReadExactError, WriteError};
 use rustls::pki_types::CertificateDer;

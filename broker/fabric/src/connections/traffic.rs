@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use posthorn_runtime::load::grid;
-use posthorn_runtime::telemetry::{Direction, FabricMetrics};
+use posthorn_telemetry::load::grid;
+use posthorn_telemetry::{Direction, FabricMetrics};
 use quinn::Connection;
 
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);

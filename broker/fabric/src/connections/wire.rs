@@ -4,7 +4,7 @@
 //! A message is a length of two bytes, followed by a protocol buffer.
 
 use bytes::{BufMut as _, BytesMut};
-use posthorn_runtime::telemetry::{Label as _, Purpose};
+use posthorn_telemetry::{Label as _, Purpose};
 use prost::Message;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use posthorn_runtime::telemetry::Direction;
+use posthorn_telemetry::Direction;
 use quinn::Connection;
 use tokio::time::{Instant, timeout, timeout_at};
 

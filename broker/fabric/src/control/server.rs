@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use posthorn_runtime::telemetry::Direction;
+use posthorn_telemetry::Direction;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::Semaphore;
 

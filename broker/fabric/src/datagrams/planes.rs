@@ -25,7 +25,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::ops::Range;
 use std::time::Duration;
 
-use posthorn_runtime::telemetry::Purpose;
+use posthorn_telemetry::Purpose;
 use quinn::{ConnectionId, ConnectionIdGenerator};
 use quinn_proto::{HashedConnectionIdGenerator, InvalidCid, RandomConnectionIdGenerator};
 use socket2::{Domain, Protocol, Socket, Type};

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::task::AtomicWaker;
 use posthorn_cluster::paths::{Copies, Paths};
-use posthorn_runtime::telemetry::FabricMetrics;
+use posthorn_telemetry::FabricMetrics;
 use posthorn_types::sync::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};

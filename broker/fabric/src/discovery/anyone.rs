@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
-use posthorn_runtime::telemetry::Label as _;
+use posthorn_telemetry::Label as _;
 use quinn::Endpoint;
 use tokio::time::{Instant, timeout_at};
 

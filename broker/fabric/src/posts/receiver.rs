@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use posthorn_base::batch::take_turns;
 use posthorn_proto::cluster::v1::{LaneAttach, LaneAttached};
-use posthorn_runtime::telemetry::Direction;
+use posthorn_telemetry::Direction;
 use posthorn_types::ids::NodeId;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::mpsc;

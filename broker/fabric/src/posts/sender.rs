@@ -25,7 +25,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use posthorn_base::batch::take_turns;
 use posthorn_proto::cluster::v1::{LaneAttach, LaneAttached};
-use posthorn_runtime::telemetry::Direction;
+use posthorn_telemetry::Direction;
 use posthorn_types::ids::NodeId;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;
-use posthorn_runtime::telemetry::{Label as _, RefusalCause, Registry};
+use posthorn_telemetry::{Label as _, RefusalCause, Registry};
 use posthorn_types::ids::{ClusterName, DiskId, NodeId};
 use tempfile::TempDir;
 use tokio::sync::{Semaphore, mpsc, oneshot};

@@ -301,7 +301,7 @@ async fn dial_with(
     tls_identity: Option<&NodeCertificate>,
     alpn: &[u8],
 ) -> Result<Connection, ConnectionError> {
-    dial_with_provider(to, tls_identity, alpn, posthorn_runtime::tls::provider()).await
+    dial_with_provider(to, tls_identity, alpn, posthorn_tls::provider()).await
 }
 
 /// Like [`dial_with`], with the key exchanges of `provider`.
@@ -366,6 +366,6 @@ impl ServerCertVerifier for Trusting {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        posthorn_runtime::tls::provider().signature_verification_algorithms.supported_schemes()
+        posthorn_tls::provider().signature_verification_algorithms.supported_schemes()
     }
 }

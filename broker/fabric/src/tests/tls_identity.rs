@@ -116,8 +116,8 @@ async fn a_node_without_the_post_quantum_key_exchange_is_dialed_in_one_round_tri
     let files = town.settings(2).files;
     let kx_groups = vec![kx_group::SECP384R1, kx_group::X25519, kx_group::SECP256R1];
     let provider = CryptoProvider { kx_groups, ..default_provider() };
-    let chain = posthorn_runtime::tls::read_chain(&files.cert_file).unwrap();
-    let key = posthorn_runtime::tls::read_key(&files.key_file).unwrap();
+    let chain = posthorn_tls::read_chain(&files.cert_file).unwrap();
+    let key = posthorn_tls::read_key(&files.key_file).unwrap();
     let certified_key = Arc::new(CertifiedKey::from_der(chain, key, &provider).unwrap());
     let counter = Arc::new(HelloCounter { certified_key, hellos: AtomicU64::new(0) });
     let mut config = rustls::ServerConfig::builder_with_provider(Arc::new(provider))

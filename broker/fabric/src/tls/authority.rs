@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use posthorn_base::{clock, text_file};
-use posthorn_runtime::tls::{PEM_BYTES_MAX, read_chain};
+use posthorn_tls::{PEM_BYTES_MAX, read_chain};
 use posthorn_types::ids::{ClusterName, NodeId};
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,

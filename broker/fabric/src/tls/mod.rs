@@ -18,10 +18,8 @@ pub(crate) mod revocations;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use posthorn_runtime::telemetry::{Label as _, Purpose, RefusalCause};
-use posthorn_runtime::tls::{
-    FileError, check_period, first_expiry, read_chain, read_key, read_roots,
-};
+use posthorn_telemetry::{Label as _, Purpose, RefusalCause};
+use posthorn_tls::{FileError, check_period, first_expiry, read_chain, read_key, read_roots};
 use posthorn_types::ids::{ClusterName, NodeId};
 use quinn::Connection;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
@@ -112,7 +110,7 @@ impl TlsIdentity {
         node: NodeId,
     ) -> Result<TlsIdentity, TlsError> {
         let TlsFiles { ca_file, cert_file, key_file, crl_file } = files;
-        let provider = posthorn_runtime::tls::provider();
+        let provider = posthorn_tls::provider();
         let roots = Arc::new(read_roots(ca_file)?);
         let chain = read_chain(cert_file)?;
         let expiries = [first_expiry(&chain), first_expiry(&read_chain(ca_file)?)];
@@ -161,7 +159,7 @@ impl TlsIdentity {
     ) -> Result<QuicClientConfig, TlsSetupError> {
         let verifier = PeerVerifier { tls_identity: self.clone(), rejection: rejection_slot };
         // A peer that prefers P-384 would ask for it in a second round trip, if we offered it.
-        let provider = posthorn_runtime::tls::provider_without_p384();
+        let provider = posthorn_tls::provider_without_p384();
         let mut config = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .dangerous()

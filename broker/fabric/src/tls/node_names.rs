@@ -1,6 +1,6 @@
 //! The DNS names that identify nodes in certificates: `node-{node ID}.{cluster name}`.
 
-use posthorn_runtime::telemetry::RefusalCause;
+use posthorn_telemetry::RefusalCause;
 use posthorn_types::ids::{ClusterName, NodeId, NotAClusterName};
 use rustls::pki_types::{CertificateDer, ServerName};
 use webpki::EndEntityCert;

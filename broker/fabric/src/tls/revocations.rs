@@ -8,7 +8,7 @@
 
 use std::path::Path;
 
-use posthorn_runtime::tls::{FileError, read_revocation_lists};
+use posthorn_tls::{FileError, read_revocation_lists};
 use rustls::pki_types::CertificateDer;
 use webpki::{CertRevocationList, EndEntityCert, OwnedCertRevocationList};
 

@@ -7,7 +7,7 @@ use hyper::header::HeaderValue;
 use posthorn_api_gateway::event::context;
 use posthorn_api_gateway::event::handshake::Handshake;
 use posthorn_api_gateway::event::proxy::{AuthorizerEvent, Event};
-use posthorn_runtime::telemetry::{SpanKind, TRACEPARENT, TRACESTATE, TraceSpan};
+use posthorn_telemetry::{SpanKind, TRACEPARENT, TRACESTATE, TraceSpan};
 use posthorn_types::trace::TraceContext;
 
 use crate::CallError;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use metrics::Gauge;
 use posthorn_config::api::ConcurrencyLimits;
-use posthorn_runtime::telemetry::GaugeGuard;
+use posthorn_telemetry::GaugeGuard;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::CallError;

@@ -332,7 +332,7 @@ mod tests {
     use posthorn_proto::v1::integration_service_server::{
         IntegrationService, IntegrationServiceServer,
     };
-    use posthorn_runtime::tls::BackendTls;
+    use posthorn_tls::BackendTls;
     use posthorn_types::lease::WriteDecision;
     use tokio::io::AsyncWriteExt as _;
     use tokio::net::TcpListener;

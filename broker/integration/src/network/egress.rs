@@ -22,7 +22,7 @@ use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
 use posthorn_config::node::egress::DeniedAddresses;
-use posthorn_runtime::tls::BackendTls;
+use posthorn_tls::BackendTls;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use tower_service::Service;

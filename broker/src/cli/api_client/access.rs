@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use posthorn_base::text_file;
-use posthorn_runtime::tls::{BackendTls, PEM_BYTES_MAX, read_chain};
+use posthorn_tls::{BackendTls, PEM_BYTES_MAX, read_chain};
 use rustls::RootCertStore;
 use rustls::pki_types::ServerName;
 use tokio::time::{Instant, sleep};

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use posthorn_runtime::tls::{BackendTls, public_roots, read_roots};
+use posthorn_tls::{BackendTls, public_roots, read_roots};
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig, ClientConnection};
 

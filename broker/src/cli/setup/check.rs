@@ -9,7 +9,7 @@ use posthorn_config::deployed::Export;
 use posthorn_config::node::cell::{CellSettings, OtherCell};
 use posthorn_config::releases::Release;
 use posthorn_config::{self as config, Config, ConfigError, ConfigErrors};
-use posthorn_runtime::telemetry::check_log;
+use posthorn_telemetry::check_log;
 use serde_json::{Value, json};
 
 use crate::cli::{Exit, print};

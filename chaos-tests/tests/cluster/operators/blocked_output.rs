@@ -17,7 +17,7 @@ use posthorn_chaos::process::{Launch, binary};
 use posthorn_chaos::{eventually, post, within};
 use posthorn_proto::v1::DeleteConnectionRequest;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
-use posthorn_runtime::telemetry::Streams;
+use posthorn_telemetry::Streams;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::unix::pipe;

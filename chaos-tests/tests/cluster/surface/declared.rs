@@ -2,7 +2,7 @@
 
 use posthorn_config::output::schema;
 use posthorn_proto::FILE_DESCRIPTOR_SET;
-use posthorn_runtime::telemetry::Values;
+use posthorn_telemetry::Values;
 use prost::Message as _;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use serde_json::Value;

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use posthorn_chaos::eventually;
 use posthorn_chaos::generated_pages::{GENERATED_NOTICE, cell, check_page};
-use posthorn_runtime::telemetry::{ARITHMETIC, Series, Values};
+use posthorn_telemetry::{ARITHMETIC, Series, Values};
 
 use super::inventory::{known_metrics, of_the_process, registry};
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::http::Extensions;
 use posthorn_authorization::callers::Caller;
-use posthorn_runtime::telemetry::{AUDIT, REJECTED_CALL};
+use posthorn_telemetry::{AUDIT, REJECTED_CALL};
 use tonic::{Request, Status};
 use tracing::info;
 

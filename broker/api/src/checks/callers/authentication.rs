@@ -27,7 +27,7 @@ use posthorn_authorization::callers::{
 };
 use posthorn_engine::entry_points::Engine;
 use posthorn_proto::FILE_DESCRIPTOR_SET;
-use posthorn_runtime::telemetry::{Metrics, RevocationCause};
+use posthorn_telemetry::{Metrics, RevocationCause};
 use prost::Message as _;
 use prost_reflect::prost_types::FileDescriptorSet;
 use tonic::{Code, Status};

@@ -12,8 +12,8 @@ use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason, 
 use posthorn_authorization::callers::{Caller, Denial, DenialLog, Denied};
 use posthorn_base::clock::epoch_ms;
 use posthorn_engine::entry_points::Engine;
-use posthorn_runtime::telemetry::RejectionCause;
 use posthorn_stages::Stage;
+use posthorn_telemetry::RejectionCause;
 use posthorn_types::ids::ConnectionId;
 
 use crate::checks::callers::remote::Remote;

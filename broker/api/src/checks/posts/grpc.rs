@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use posthorn_api_gateway::outcome::post::PostEnd;
 use posthorn_authorization::callers::Caller;
 use posthorn_engine::entry_points::Engine;
-use posthorn_runtime::telemetry::RejectionCause;
+use posthorn_telemetry::RejectionCause;
 use posthorn_types::ids::ConnectionId;
 use tonic::{Code, Status};
 

@@ -13,9 +13,9 @@ use std::time::Instant;
 use posthorn_api_gateway::address::Target;
 use posthorn_authorization::callers::Caller;
 use posthorn_engine::entry_points::Engine;
-use posthorn_runtime::telemetry::RejectionCause;
 use posthorn_stages::Stages;
 use posthorn_stages::wrong_address::WrongAddress;
+use posthorn_telemetry::RejectionCause;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 

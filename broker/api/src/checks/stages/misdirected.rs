@@ -8,9 +8,9 @@ use posthorn_auth::principal::Verb;
 use posthorn_authorization::callers::Caller;
 use posthorn_config::api::HUB_STAGE;
 use posthorn_engine::entry_points::Engine;
-use posthorn_runtime::telemetry::RejectionCause;
 use posthorn_stages::wrong_address::WrongAddress;
 use posthorn_stages::{Stage, Stages};
+use posthorn_telemetry::RejectionCause;
 use posthorn_types::ids::ConnectionId;
 
 /// One misdirected call. Its advice names only stages for which the caller has a permission.

@@ -32,7 +32,7 @@ use posthorn_engine::entry_points::{Engine, FoundConnection};
 use posthorn_proto::cluster::v1::cell_answer::Failure;
 use posthorn_proto::cluster::v1::cell_call::Action;
 use posthorn_proto::cluster::v1::{CellAnswer, CellCall, FilteredCommand};
-use posthorn_runtime::telemetry::CellMetrics;
+use posthorn_telemetry::CellMetrics;
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::command::{AudienceRequest, Command, ConnectionRequest};
 use posthorn_types::message::outcome::{CommandOutcome, CommandResult, DeliverError};

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use posthorn_cluster::deployments::Deployments;
 use posthorn_cluster::directory::Directory;
-use posthorn_runtime::telemetry::Metrics;
+use posthorn_telemetry::Metrics;
 use tokio::io::AsyncWriteExt as _;
 
 pub use self::format::SnapshotDamage;

@@ -33,7 +33,7 @@ pub struct GroupSize {
 
 impl GroupQuery<'_> {
     /// Returns the selected groups with their sizes. This looks at all topics of this node.
-    pub(super) fn run<H: Host>(
+    pub(crate) fn run<H: Host>(
         &self,
         members: &TopicMembers<H>,
         partitions: &Partitions<H>,

@@ -32,7 +32,7 @@ use posthorn_proto::cluster::v1::permission_command::{
     Action as WireAction, Permission as WirePermission,
 };
 use posthorn_proto::cluster::v1::post_command::Payload;
-use posthorn_runtime::telemetry::TraceSpan;
+use posthorn_telemetry::TraceSpan;
 use posthorn_types::close::CloseFrame;
 use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
 use posthorn_types::message::command::ConnectionChange::{

@@ -14,7 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use posthorn_base::text_file;
 use posthorn_config::Config;
 use posthorn_fabric::Authority;
-use posthorn_runtime::tls::PEM_BYTES_MAX;
+use posthorn_tls::PEM_BYTES_MAX;
 use posthorn_types::hash::Sha256;
 use posthorn_types::ids::{ClusterName, NodeId};
 use serde_json::{Value, json};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use posthorn_base::text_file;
 use posthorn_config::node::tls::{ClientCertificate as Demand, TlsSettings};
-use posthorn_runtime::tls::{PEM_BYTES_MAX, check_period, read_chain, read_key};
+use posthorn_tls::{PEM_BYTES_MAX, check_period, read_chain, read_key};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -62,7 +62,7 @@ impl<'a> PinnedTls<'a> {
         let chain = read_chain(&tls.cert_file)?;
         check_period(&tls.cert_file, &chain)?;
         let certificate = chain.into_iter().next().ok_or("`cert_file` has no certificate")?;
-        let algorithms = posthorn_runtime::tls::provider().signature_verification_algorithms;
+        let algorithms = posthorn_tls::provider().signature_verification_algorithms;
         let mut identity = None;
         if requires_certificate(tls) {
             identity = client.cert_file.as_ref().zip(client.key_file.as_ref());
@@ -75,7 +75,7 @@ impl<'a> PinnedTls<'a> {
         self,
         stream: TcpStream,
     ) -> Result<TlsStream<TcpStream>, TestError> {
-        let builder = ClientConfig::builder_with_provider(posthorn_runtime::tls::provider())
+        let builder = ClientConfig::builder_with_provider(posthorn_tls::provider())
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(self.verifier);
