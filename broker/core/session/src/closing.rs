@@ -150,9 +150,13 @@ impl<R> Session<R> {
     }
 
     /// Returns the Close frame to send, which is usually `frame`. Returns `None` until the
-    /// connection's task has taken all accepted messages.
+    /// connection's task has taken all accepted messages, and no other node can accept more.
     pub fn close_frame(&self, frame: &Arc<CloseFrame>) -> Option<Arc<CloseFrame>> {
-        if !self.queues.outbox.is_empty() || self.is_catching_up() || self.delays_departure() {
+        if !self.queues.outbox.is_empty()
+            || self.is_catching_up()
+            || self.delays_departure()
+            || self.may_undo_close()
+        {
             return None;
         }
         Some(match self.closing_state() {
@@ -219,6 +223,12 @@ impl<R> Session<R> {
         {
             self.queues.outbox.push_always(last, None);
         }
+    }
+
+    /// Whether a backend has closed the connection, but the standby may still take it over.
+    fn may_undo_close(&self) -> bool {
+        let replication = self.queues.owner().and_then(|owner| owner.replication.as_ref());
+        self.is_closed_by_backend() && replication.is_some_and(|state| !state.is_end_decided())
     }
 
     fn closing_state(&self) -> Option<&Closing> {

@@ -401,6 +401,11 @@ impl<R> Replication<R> {
         released
     }
 
+    /// Whether the connection has certainly ended, or has certainly moved.
+    pub(crate) fn is_end_decided(&self) -> bool {
+        matches!(self.ending, EndState::Confirmed) || self.protection.has_moved()
+    }
+
     /// Applies news about the standby. Returns the effects that may happen now.
     pub(crate) fn on_event(
         &mut self,
@@ -538,6 +543,7 @@ impl<R> Replication<R> {
             EndState::Unconfirmed { callers, .. } if has_moved => {
                 let callers = mem::take(callers).into_iter().map(|(caller, _)| caller);
                 out.respond_to_all(callers, Err(DeliverError::MOVED));
+                out.wakes = true;
             }
             EndState::Unconfirmed { .. } if is_alone => self.confirm_end(out),
             EndState::Open | EndState::Unconfirmed { .. } | EndState::Confirmed => (),
@@ -572,6 +578,8 @@ impl<R> Replication<R> {
             for (caller, outcome) in callers {
                 out.respond(caller, outcome);
             }
+            // The Close frame has waited for this.
+            out.wakes = true;
         }
     }
 }
