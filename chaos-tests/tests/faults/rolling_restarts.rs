@@ -99,6 +99,9 @@ async fn rolling_restarts_under_load_give_no_unknown_outcome() {
     let mut cluster = start_cluster().await;
     let load = Arc::new(Load::new(&cluster));
     let mut tasks = vec![tokio::spawn(count_list_and_publish(load.clone()))];
+    for wait_for in [WaitFor::Written, WaitFor::Answered] {
+        tasks.push(tokio::spawn(publish_and_wait(load.clone(), wait_for)));
+    }
     for (is_reliable, batch) in [(false, Some(24)), (true, Some(8)), (false, None), (true, None)] {
         for waits in WAITS {
             let chance = SeededRandom::new(tasks.len() as u64);
@@ -427,6 +430,27 @@ async fn count_list_and_publish(load: Arc<Load>) {
         let list = ListConnectionsRequest { linearizable: true, ..Default::default() };
         let page = connections.list_connections(authorized(TOKEN, list)).await;
         load.count_nodes("ListConnections", page.map(|_| 0));
+        sleep(TICK / 5).await;
+    }
+}
+
+/// Publishes to all clients, and waits for them. No client reads slowly, so none may reject that.
+async fn publish_and_wait(load: Arc<Load>, wait_for: WaitFor) {
+    const KIND: &str = "Publish with wait_for";
+    let mut chance = SeededRandom::new(wait_for as u64);
+    while !load.stop.is_cancelled() {
+        let publish = PublishRequest {
+            audience: Some(audience(None)),
+            payload: Some(Payload::Text(PUBLISHED.to_owned())),
+            wait_for: wait_for.into(),
+            ..Default::default()
+        };
+        let mut groups = GroupServiceClient::new(load.choose_channel(&mut chance));
+        let published = groups.publish(authorized(TOKEN, publish)).await;
+        match published.map(|response| response.into_inner().reached.unwrap()) {
+            Ok(reached) if reached.rejected > 0 => load.count(KIND, "rejected members"),
+            reached => load.count_nodes(KIND, reached.map(|reached| reached.unknown_nodes)),
+        }
         sleep(TICK / 5).await;
     }
 }

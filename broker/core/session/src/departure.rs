@@ -6,7 +6,8 @@
 //!
 //! 1. The old owner keeps the socket until no caller waits any more.
 //! 2. Meanwhile, it rejects a further such post, and all later posts to keep their order. Their
-//!    senders repeat them at the new owner.
+//!    senders repeat them at the new owner. A publish cannot be repeated for one client. So it is
+//!    accepted, and after the move its wait continues at the new owner.
 //! 3. The new owner keeps such callers until the client has resumed.
 //!
 //! Step 3 also applies if a client loses a socket that another node has relayed. If the owner is
@@ -63,6 +64,15 @@ impl<R> Session<R> {
             return Err(DeliverError::MOVED);
         }
         Ok(())
+    }
+
+    /// Responds to `caller` once all messages so far have reached this `progress`.
+    pub fn wait_for_all(&mut self, progress: Progress, caller: R, out: &mut Effects<R>) {
+        if self.is_over() {
+            out.respond(caller, Err(DeliverError::Unknown));
+        } else {
+            self.wait(self.last_queued(), progress, caller, out);
+        }
     }
 
     /// Whether the Close frame of a drain waits, because the session is not suspended yet.

@@ -11,7 +11,8 @@ use posthorn_types::close::CloseFrame;
 use posthorn_types::connection_info::{ConnectionInfo, StageEndpoint};
 use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
 use posthorn_types::limits::key_budget::KeyKind;
-use posthorn_types::message::post::Post;
+use posthorn_types::message::outcome::Outcome;
+use posthorn_types::message::post::{Post, PostBody};
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
 use posthorn_types::queues::outbox::{OutboxLimits, WAITERS_MAX};
@@ -22,6 +23,7 @@ use crate::encodings::envelope::EnvelopeFormat;
 use crate::messages::budget::{BudgetLimits, SlowClientPolicy, Sum};
 use crate::messages::resend::ResendLimits;
 use crate::protocol::ClientRequest;
+use crate::record::Record;
 
 const STANDBY: NodeRun = NodeRun { node: NodeId(1), incarnation: 1 };
 
@@ -104,7 +106,8 @@ fn a_closed_connection_is_gone_only_if_its_standby_has_not_taken_over() {
         (vec![rejected, StandbyEvent::Removed], DeliverError::Gone),
         (vec![rejected, StandbyEvent::Moved], DeliverError::MOVED),
     ] {
-        let (mut session, mut out) = (protected(), Effects::default());
+        let mut session = protected();
+        let mut out = Effects::default();
         let frame = Arc::new(CloseFrame { code: 1000, reason: "".into() });
         assert!(session.close(Instant::now(), CloseCause::ByBackend(frame), &mut out));
         session.when_ended("post", Err(DeliverError::Gone), &mut out);
@@ -118,7 +121,9 @@ fn a_closed_connection_is_gone_only_if_its_standby_has_not_taken_over() {
 
 #[test]
 fn a_message_that_is_sent_again_keeps_its_time_to_live() {
-    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    let mut session = reliable();
+    let mut out = Effects::default();
+    let now = Instant::now();
     let time_to_live = Duration::from_secs(1);
     let post = Post { time_to_live: Some(time_to_live), ..Post::new(Message::text("1")) };
     session.suspend(now, &mut out);
@@ -129,7 +134,9 @@ fn a_message_that_is_sent_again_keeps_its_time_to_live() {
 
 #[test]
 fn a_client_that_would_miss_a_reply_is_closed() {
-    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    let mut session = reliable();
+    let mut out = Effects::default();
+    let now = Instant::now();
     while post(&mut session, 30_000).is_ok() {}
     assert!(!session.is_over(), "the sender of a post can repeat it");
     let reply = Post::new(Message::binary(vec![0; 30_000]));
@@ -163,7 +170,9 @@ fn an_end_discards_the_messages_that_no_socket_and_no_other_node_has() {
 fn a_close_does_not_overtake_a_message_that_waits_for_the_standby() {
     let frame = Arc::new(CloseFrame { code: 1000, reason: "".into() });
     for (cause, messages) in [(CloseCause::ByBackend(frame.clone()), 2), (CloseCause::Expired, 1)] {
-        let (mut session, mut out, now) = (protected(), Effects::default(), Instant::now());
+        let mut session = protected();
+        let mut out = Effects::default();
+        let now = Instant::now();
         assert_eq!(post(&mut session, 1), Ok(()));
         session.close(now, cause.clone(), &mut out);
         // The task gets the request at once, so that its time limit for closing applies.
@@ -173,13 +182,39 @@ fn a_close_does_not_overtake_a_message_that_waits_for_the_standby() {
         session.on_standby(confirmed(2), &mut out);
         let sent = session.take_work(now, true, 1000, &mut out).unwrap().messages;
         assert!(String::from_utf8_lossy(&sent[0].payload).contains("sequenceId"));
-        assert_eq!((sent.len(), session.close_frame(&frame)), (messages, Some(frame.clone())));
+        assert_eq!(sent.len(), messages);
+        session.when_ended("close", Ok(()), &mut out);
+        session.on_standby(StandbyEvent::Removed, &mut out);
+        assert_eq!(session.close_frame(&frame), Some(frame.clone()));
+    }
+}
+
+#[test]
+fn a_backends_close_frame_waits_until_the_standby_cannot_take_over() {
+    let frame = Arc::new(CloseFrame { code: 1000, reason: "".into() });
+    let moved = CloseCause::Moved.frame();
+    for (event, sent) in [(StandbyEvent::Removed, &frame), (StandbyEvent::Moved, &moved)] {
+        let mut session = protected();
+        let mut out = Effects::default();
+        let now = Instant::now();
+        session.close(now, CloseCause::ByBackend(frame.clone()), &mut out);
+        session.when_ended("close", Ok(()), &mut out);
+        session.take_work(now, true, 1000, &mut out);
+        assert_eq!(session.close_frame(&frame), None);
+
+        let mut out = Effects::default();
+        session.on_standby(event, &mut out);
+        assert!(out.wakes);
+        session.take_work(now, true, 1000, &mut out);
+        assert_eq!(session.close_frame(&frame).as_ref(), Some(sent));
     }
 }
 
 #[test]
 fn a_permit_needs_the_standbys_answer_and_ends_with_a_handover() {
-    let (mut session, mut out, now) = (protected(), Effects::default(), BootTime(Duration::ZERO));
+    let mut session = protected();
+    let mut out = Effects::default();
+    let now = BootTime(Duration::ZERO);
     assert_eq!(session.permit(now, 0), Permit::Pending);
     assert_eq!(session.request_permit(now, 0, "call", &mut out), None);
     session.on_standby(confirmed(2), &mut out);
@@ -223,7 +258,9 @@ fn a_client_that_answers_no_ping_keeps_a_limited_number_of_callers() {
 
 #[test]
 fn answers_wait_for_their_client_until_they_are_written() {
-    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    let mut session = reliable();
+    let mut out = Effects::default();
+    let now = Instant::now();
     let requests = ["queued", "kept", "large"].map(|name| ClientRequest::Named(name.into()));
     requests.iter().for_each(|request| session.on_request(request, &mut out));
     assert_eq!(session.respond(Instant::now(), &requests[0], Message::text("1"), &mut out), Ok(()));
@@ -249,7 +286,8 @@ fn answers_wait_for_their_client_until_they_are_written() {
 
 #[test]
 fn turns_begin_in_order() {
-    let (mut calls, mut out) = (PendingMessages::default(), Effects::default());
+    let mut calls = PendingMessages::default();
+    let mut out = Effects::default();
     for caller in ["first", "second", "third"] {
         calls.begin();
         calls.acquire_turn(|| caller);
@@ -308,7 +346,8 @@ fn info() -> ConnectionInfo {
 
 /// A reliable session with a named standby. Its copy is record 1.
 fn protected() -> Session<Caller> {
-    let (mut session, mut out) = (reliable(), Effects::default());
+    let mut session = reliable();
+    let mut out = Effects::default();
     session.copy_to(Instant::now(), (STANDBY, &info()), "copy", &mut out);
     let flushed = StandbyEvent::Flushed { first: 1, is_flushed: true };
     for event in [confirmed(1), flushed, StandbyEvent::Named(STANDBY)] {
@@ -350,8 +389,11 @@ fn a_connection_that_ends_while_it_is_copied_gets_no_standby() {
 
 #[test]
 fn a_connection_keeps_its_keys_and_its_copy_gets_the_newest() {
-    let (now, keys, api) = (Instant::now(), KeyBudget::new(1 << 30), Arc::from("api"));
-    let (mut session, mut out) = (reliable(), Effects::default());
+    let now = Instant::now();
+    let keys = KeyBudget::new(1 << 30);
+    let api = Arc::from("api");
+    let mut session = reliable();
+    let mut out = Effects::default();
     let key =
         |number: u64| IdempotencyKey::try_from(&u128::from(number).to_le_bytes()[..]).unwrap();
     let post =
@@ -389,7 +431,8 @@ fn a_connection_keeps_its_keys_and_its_copy_gets_the_newest() {
 
 #[test]
 fn a_client_that_repeats_one_request_without_reading_cannot_grow_its_outbox() {
-    let (mut session, request) = (reliable(), ClientRequest::Numbered(1));
+    let mut session = reliable();
+    let request = ClientRequest::Numbered(1);
     for _ in 0..100_000 {
         let out = &mut Effects::default();
         session.on_request(&request, out);
@@ -400,7 +443,8 @@ fn a_client_that_repeats_one_request_without_reading_cannot_grow_its_outbox() {
 
 #[test]
 fn a_publish_that_waits_does_not_prolong_a_departure() {
-    let (mut session, mut out) = (reliable(), Effects::default());
+    let mut session = reliable();
+    let mut out = Effects::default();
     let mut publish = |session: &mut Session<Caller>, caller| {
         assert_eq!(post(session, 1), Ok(()));
         session.wait(session.last_queued(), Progress::Answered, caller, &mut out);
@@ -408,7 +452,13 @@ fn a_publish_that_waits_does_not_prolong_a_departure() {
     };
     assert_eq!(publish(&mut session, "before"), []);
     assert!(session.begin_departure());
-    assert_eq!(publish(&mut session, "during"), [("during", Err(DeliverError::Unknown))]);
+    assert_eq!(publish(&mut session, "during"), []);
+    session.suspend(Instant::now(), &mut out);
+    assert_eq!(responses(&mut out), [("before", Err(DeliverError::Unknown))]);
+    assert!(!session.has_waiting_callers());
+
+    session.end(&mut out);
+    assert_eq!(responses(&mut out), [("during", Err(DeliverError::Unknown))]);
 }
 
 /// Posts a message whose caller waits until it is written.
@@ -419,7 +469,9 @@ fn post_and_wait(session: &mut Session<Caller>, post: &Post, out: &mut Effects<C
 
 #[test]
 fn a_drain_waits_for_an_expected_client_and_rejects_posts_until_it_has_left() {
-    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    let mut session = reliable();
+    let mut out = Effects::default();
+    let now = Instant::now();
     // The connection has arrived in a swap, but the socket never follows.
     session.queues.role.owner().unwrap().awaits_socket = true;
     post_and_wait(&mut session, &Post::new(Message::binary(vec![0])), &mut out);
@@ -437,7 +489,9 @@ fn a_drain_waits_for_an_expected_client_and_rejects_posts_until_it_has_left() {
 
 #[test]
 fn a_repeated_post_is_not_written_because_its_first_socket_is_gone() {
-    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    let mut session = reliable();
+    let mut out = Effects::default();
+    let now = Instant::now();
     let idempotency_key = Some(IdempotencyKey::new("caller", "key"));
     let post = Post { idempotency_key, ..Post::new(Message::binary(vec![0])) };
     session.queue(now, &Outgoing::for_one(&post), &mut out).unwrap();

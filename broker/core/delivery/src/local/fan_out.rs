@@ -39,7 +39,6 @@ use posthorn_types::sync::Mutex;
 
 use crate::host::{BoxThen, Host, Responder};
 use crate::local::LocalConnections;
-use crate::local::broadcast_log::BroadcastLog;
 use crate::local::handle::Handle;
 use crate::local::keys::{FirstAttempt, fingerprint};
 use crate::peers::request::BroadcastOutcome;
@@ -81,7 +80,7 @@ struct FanOutTotals {
 /// One slice of a fan-out: the members that one thread visits without a pause.
 pub(crate) struct FanOutSlice<'s, H: Host> {
     fan_out: &'s FanOut,
-    log: &'s BroadcastLog,
+    local: &'s LocalConnections<H>,
     request: &'s AudienceRequest,
     outgoing: Outgoing<'s>,
     for_copies: CopyDelivery,
@@ -156,7 +155,7 @@ impl FanOut {
     ) -> FanOutSlice<'s, H> {
         FanOutSlice {
             fan_out: self,
-            log: &local.log,
+            local,
             request,
             outgoing,
             for_copies,
@@ -258,7 +257,7 @@ impl<H: Host> FanOutSlice<'_, H> {
         out: &mut Effects<Responder>,
     ) {
         // A copy must first get the logged messages, so that this one does not overtake them.
-        self.log.catch_up(member, session);
+        self.local.log.catch_up(member, session);
         // The members are a snapshot, so this one may have left the topic since.
         if session.profile.has_left(&member.info, &self.request.topic.audience) {
             return;
@@ -385,13 +384,21 @@ impl<H: Host> FanOutSlice<'_, H> {
         // the member is counted later, by `responder`.
         let tally = self.fan_out.tally.split();
         let is_near_swap = swap::is_near(now, session);
-        let responder = Box::new(move |outcome: CommandOutcome| {
-            tally.add(|PendingResponse { reached, .. }| match outcome {
-                // The client gets the message at its new owner. That node may have responded to the
-                // publisher without waiting for this client, so the outcome is unknown.
-                Err(DeliverError::MOVED) if is_near_swap => reached.nodes_unknown = 1,
-                outcome => count_outcome(reached, counted_id, outcome.map(drop)),
-            });
+        let id = handle.info.connection;
+        let moved_members = self.local.moved_members.clone();
+        let responder = Box::new(move |outcome: CommandOutcome| match outcome {
+            Err(DeliverError::MOVED) => moved_members.wait(id, progress, move |has_reached| {
+                tally.add(|PendingResponse { reached, .. }| {
+                    if has_reached {
+                        count_outcome(reached, counted_id, Ok(()));
+                    } else {
+                        reached.nodes_unknown = 1;
+                    }
+                });
+            }),
+            outcome => tally.add(|PendingResponse { reached, .. }| {
+                count_outcome(reached, counted_id, outcome.map(drop));
+            }),
         });
         // After a swap, the session may already have the message from the former owner.
         let needs_no_queueing = is_skipped_repetition

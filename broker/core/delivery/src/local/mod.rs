@@ -27,6 +27,7 @@ mod id_index;
 pub(crate) mod jobs;
 mod keys;
 mod member_set;
+mod moved_members;
 pub mod owner_check;
 mod recent_publishes;
 mod record_queue;
@@ -61,6 +62,7 @@ use crate::local::broadcast_log::BroadcastLog;
 use crate::local::handle::Handle;
 use crate::local::jobs::JobQueue;
 use crate::local::keys::IdempotencyKeys;
+use crate::local::moved_members::MovedMembers;
 use crate::local::registry::ConnectionRegistry;
 use crate::local::replicator::Replicator;
 use crate::local::rounds::Rounds;
@@ -91,6 +93,7 @@ pub struct LocalConnections<H: Host> {
     /// Notifies publishers that a client has acknowledged their message.
     pub(crate) receipts: Arc<Receipts<H>>,
     pub(crate) members: Arc<TopicMembers<H>>,
+    moved_members: Arc<MovedMembers<H>>,
     pub(crate) replicator: Arc<Replicator<H>>,
     /// Passes clients' acknowledgements on to their standbys.
     pub(crate) acknowledgements: Arc<DeferredAcks<H>>,
@@ -167,6 +170,7 @@ impl<H: Host> LocalConnections<H> {
             budget: budget.clone(),
             registry: Arc::default(),
             receipts: Receipts::new(host, peers),
+            moved_members: Arc::new(MovedMembers { host: host.clone(), peers: peers.clone() }),
             replicator: Replicator::new(host, peers, &backlogs, &slices, settings),
             acknowledgements: DeferredAcks::new(host, &paced),
             rounds: Rounds::new(host, &members, &backlogs, settings),

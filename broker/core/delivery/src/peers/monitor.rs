@@ -278,7 +278,8 @@ mod tests {
 
     #[test]
     fn the_silence_of_a_single_run_is_believed_at_once() {
-        let (monitor, results) = (monitor_with_silent(&[OTHER]), Results::new());
+        let monitor = monitor_with_silent(&[OTHER]);
+        let results = Results::new();
         monitor.when_still_silent(OTHER, results.map(|()| OTHER));
         monitor.host.pass_ms(0);
         assert_eq!(results.take(), [OTHER]);
@@ -287,7 +288,8 @@ mod tests {
     #[test]
     fn a_node_that_was_cut_off_waits_for_its_other_links() {
         for (does_respond, expected) in [(true, vec![]), (false, vec![THIRD])] {
-            let (monitor, results) = (monitor_with_silent(&[OTHER, THIRD]), Results::new());
+            let monitor = monitor_with_silent(&[OTHER, THIRD]);
+            let results = Results::new();
             monitor.on_heard(OTHER);
             monitor.when_still_silent(THIRD, results.map(|()| THIRD));
             monitor.host.pass_ms(200);

@@ -22,7 +22,7 @@ use posthorn_types::close::CloseCause;
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::publication::ReceivedPublications;
 use posthorn_types::message::websocket::{Message, compact};
-use posthorn_types::queues::outbox::{Outbox, OutboxPosition, Progress, Unfinished};
+use posthorn_types::queues::outbox::{Outbox, OutboxPosition, Progress, Unfinished, WAITERS_MAX};
 
 use crate::copies::protection::Protection;
 use crate::copies::replication::{HeldEffect, ReplicatedProfile, Replication};
@@ -188,12 +188,16 @@ impl<R> Queues<R> {
         out: &mut Effects<R>,
     ) {
         match (queued, &mut self.role) {
-            // Only a publish gets here. If it could wait, overlapping ones would delay the move for
-            // ever.
+            // Only a publish gets here. If it waited for this socket, overlapping ones would delay
+            // the move for ever.
             (_, SessionRole::Owner(owner))
                 if owner.departure != Departure::None && progress != Progress::Accepted =>
             {
-                out.respond(caller, Err(DeliverError::Unknown));
+                if owner.late_publishers.len() < WAITERS_MAX {
+                    owner.late_publishers.push(caller);
+                } else {
+                    out.respond(caller, Err(DeliverError::Unknown));
+                }
             }
             (Queued::At(position), _) => {
                 out.respond_when(&mut self.outbox, position, progress, caller);
@@ -296,6 +300,8 @@ impl<R> Queues<R> {
     pub(crate) fn end(&mut self, profile: &mut impl ReplicatedProfile, out: &mut Effects<R>) {
         self.is_shut = true;
         let had_standby = self.protection().is_some();
+        let for_publishers =
+            if self.has_moved() { DeliverError::MOVED } else { DeliverError::Unknown };
         for (caller, unfinished) in self.outbox.close() {
             // A message that was never sent is lost, unless a standby continues the connection with
             // it.
@@ -310,6 +316,7 @@ impl<R> Queues<R> {
         };
         let early_callers = owner.early_callers.drain(..).map(|(_, caller)| caller);
         out.respond_to_all(early_callers, Err(DeliverError::Unknown));
+        out.respond_to_all(owner.late_publishers.drain(..), Err(for_publishers));
         let mut replication = owner.replication.take();
         if let Some(replication) = &mut replication {
             // Fail the responses that were held back for the standby, and drop other held effects.

@@ -85,6 +85,8 @@ pub(crate) struct Owner<R> {
     pub(crate) expects_client: bool,
     /// The callers that wait until the expected client has resumed.
     pub(crate) early_callers: Vec<(Progress, R)>,
+    /// The publishers that have begun to wait during the departure. They get `MOVED` after it.
+    pub(crate) late_publishers: Vec<R>,
 }
 
 impl<R> Default for Owner<R> {
@@ -104,6 +106,7 @@ impl<R> Default for Owner<R> {
             is_socket_drained: false,
             expects_client: false,
             early_callers: Vec::new(),
+            late_publishers: Vec::new(),
         }
     }
 }
