@@ -236,7 +236,7 @@ impl RawConfig {
         let mut config: RawConfig =
             source::read(path, environment, &|error| findings.error(error))?;
         let size = size.unwrap_or_else(|| NodeSize::estimate(&config.edge, &MACHINE));
-        let tree = source::tree_of(path, environment);
+        let tree = source::tree_of(path);
         size.raise_budgets(&mut config, &tree);
         hubs::note_written_limits(&mut config, &tree);
         Some((config, size))

@@ -19,7 +19,7 @@ fn ten_times_the_routes_take_about_ten_times_the_allocations() {
         ("plain", "", "", 0),
         ("warnings", "", "credentials_arn: 'arn:aws:iam::123456789012:role/api'", 1),
         ("errors", "request_models: { $default: Missing }", "", 1),
-        ("repairs", "operation_name: 1.10", "timeout_in_millis: '500'", 0),
+        ("quotes", "operation_name: 1.10", "timeout_in_millis: '500'", 0),
     ] {
         let allocations = |routes: usize| {
             let text = api_file(routes, route, integration);

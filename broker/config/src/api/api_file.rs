@@ -76,7 +76,7 @@ impl ApiFile {
                     environment,
                     findings: findings.in_file(path),
                 };
-                blank_checker.check(&source::tree_of(path, environment));
+                blank_checker.check(&source::tree_of(path));
                 ApiFile::validate(path, &raw, size, &findings)
             });
             findings.finish(file)

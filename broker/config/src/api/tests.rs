@@ -562,19 +562,10 @@ fn routes_and_identity_sources_that_never_match_get_a_warning() {
 }
 
 #[test]
-fn an_empty_file_and_a_no_break_space_are_named() {
+fn an_empty_file_is_named() {
     for empty in ["", "# later\n"] {
         assert!(load_as(empty).unwrap_err().ends_with("the file is empty, or has only comments"));
     }
-    let valid = format!("{NODE}    stages: {{ dev: {{}} }}\n");
-    for (from, to, place) in [
-        ("edge: ", "edge:\u{a0}", "line 4 has a no-break space (U+00A0) in column 6"),
-        ("  chat", "\u{a0}\u{a0}chat", "line 7 has a no-break space (U+00A0) in column 1"),
-    ] {
-        let error = load_as(&valid.replace(from, to)).unwrap_err();
-        assert!(error.contains(place), "{error}");
-    }
-    load_as(&format!("{valid}    description: prix\u{a0}fixe\u{a0}\n")).unwrap();
 }
 
 #[test]

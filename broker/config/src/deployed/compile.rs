@@ -144,7 +144,7 @@ pub fn check_new(
         all.retain(|name, _| requested.contains(name));
     }
     // `Document::parse` has reported the errors of reading.
-    if let Some((file, _)) = source::read_tree::<RawApiFile>(tree, "", drop) {
+    if let Some(file) = source::read_tree::<RawApiFile>(&mut tree, "", drop) {
         let ambiguities = file.apis.values().map(Ambiguities::find);
         for fault in ambiguities.flat_map(|found| found.errors(id, &config.principals)) {
             findings.at(Path::new(""), &key).error(fault);
@@ -188,7 +188,7 @@ fn validate_with_shared_parts(
     // `read_tree` uses the source text to recover a value's spelling, such as `1.10` where a string
     // is needed. A document is already parsed, and has no such text.
     let no_text = "";
-    let (raw_file, _) = source::read_tree::<RawApiFile>(document.to_tree(), no_text, report)?;
+    let raw_file = source::read_tree::<RawApiFile>(&mut document.to_tree(), no_text, report)?;
     let (id, raw) = raw_file.apis.first_key_value()?;
     let context = ParseContext {
         rights,

@@ -70,10 +70,9 @@ impl Document {
         // A document is not in a file.
         let file_findings = findings.in_file(Path::new(""));
         let tree = file_findings.ok_or_report(parse_tree(id, text));
-        let document = tree.and_then(|tree| {
+        let document = tree.and_then(|mut tree| {
             // `raw` is the typed form of the JSON `tree`.
-            let (raw, mut tree) =
-                source::read_tree(tree, text, |fault| file_findings.error(fault))?;
+            let raw = source::read_tree(&mut tree, text, |fault| file_findings.error(fault))?;
 
             schema::warn_of_ignored(&raw, &file_findings);
             // Report settings that are written, but have no value.
@@ -130,7 +129,7 @@ impl Document {
                 file_findings.warn(Fault::new("domain_names", message));
             }
 
-            let tree = source::repaired_tree_of(file);
+            let tree = source::tree_of(file);
             let mut documents = Vec::new();
             for id in raw.apis.keys() {
                 let api = tree["apis"][&**id].clone();
@@ -400,8 +399,7 @@ fn parse_tree(id: &str, text: &str) -> Result<Value, Fault> {
 /// `part` is the part of the JSON Schema that describes `value`, and `key` is its key path.
 fn reject_unusual_spellings(key: &str, part: &Value, value: &Value, findings: &ScopedFindings<'_>) {
     let part = schema::resolve(&schema::API_FILE, part);
-    let is_word = part["type"] == "string" || part["oneOf"][0]["const"].is_string();
-    if is_word && value.is_object() {
+    if schema::has_type(part, "string") && value.is_object() {
         findings.error(Fault::new(key, "must be a word without a colon"));
         return;
     }

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
+use crate::Config;
 use crate::access::principals::falsely_narrow_permissions;
-use crate::api::api_file::RawApiFile;
 use crate::api::stage_variables;
 use crate::deployed::deployed_names::DeployedNames;
 use crate::deployed::migration;
@@ -26,7 +26,6 @@ use crate::parsing::blanks::BlankChecker;
 use crate::parsing::findings::{ConfigErrors, Findings};
 use crate::parsing::source;
 use crate::parsing::source::FileTexts;
-use crate::{Config, RawConfig};
 
 /// A configuration, and every file that was read or looked for, even if the configuration is
 /// invalid.
@@ -131,21 +130,14 @@ impl Loader<'_> {
         let saved_main_text = saved_texts.get(path)?;
         fallback::replace_definitions(&mut main, &parse_tree(saved_main_text, &[])?);
         migration::migrate_saved_file(&mut main);
-
-        // The merged file is written as JSON, which is valid YAML. But parsing has turned a text
-        // such as `1.10` into the number 1.1. So restore such strings from the original texts,
-        // separately for the current settings and the saved definitions.
-        let as_written_in =
-            |text: &str| source::with_types::<RawConfig>(&main, text, &self.environment);
-        let mut merged = as_written_in(&text);
-        fallback::replace_definitions(&mut merged, &as_written_in(saved_main_text));
-        saved_texts.insert(path.to_owned(), merged.to_string());
+        // JSON is valid YAML.
+        saved_texts.insert(path.to_owned(), main.to_string());
 
         for (_, text) in saved_texts.iter_mut().filter(|(file, _)| *file != path) {
             if let Some(mut tree) = parse_tree(text, &[])
                 && migration::migrate_saved_file(&mut tree)
             {
-                *text = source::with_types::<RawApiFile>(&tree, text, &[]).to_string();
+                *text = tree.to_string();
             }
         }
         Some(ServedFiles::from_saved_texts(saved_texts))
@@ -168,7 +160,7 @@ impl Loader<'_> {
         let findings = Findings::default();
         let config = Config::read(path, environment, *size, previous, deployed, &findings);
 
-        let tree = source::tree_of(path, environment);
+        let tree = source::tree_of(path);
         if is_current && let Some(config) = &config {
             let apis = config.apis.iter().filter(|api| tree["apis"].get(&*api.id).is_some());
             for error in apis.flat_map(|api| api.ambiguity_errors(path, &config.principals)) {

@@ -138,7 +138,7 @@ pub(crate) fn tree_of_document(mut tree: Value) -> Value {
 /// in its paths.
 pub(crate) fn tree_of(file: &Path) -> Value {
     let folder = file.parent().unwrap_or(Path::new(""));
-    let mut tree = source::repaired_tree_of(file);
+    let mut tree = source::tree_of(file);
     visit_settings(&NODE, &mut tree, &|name, schema, value| normalize(name, schema, value, folder));
     tree
 }

@@ -58,6 +58,14 @@ pub fn resolve<'s>(root: &'s Value, part: &'s Value) -> &'s Value {
     reference.unwrap_or(part)
 }
 
+/// Whether `part`, or one of its alternatives, has a type such as `string`. Follows no `$ref`.
+pub(crate) fn has_type(part: &Value, name: &str) -> bool {
+    let list = |keyword: &str| part[keyword].as_array().into_iter().flatten();
+    part["type"] == name
+        || list("type").any(|listed| listed == name)
+        || list("anyOf").chain(list("oneOf")).any(|alternative| has_type(alternative, name))
+}
+
 /// Returns the keys of a node's settings, such as `edge.tls.cert_file`. Omits top-level keys, and
 /// those below a name that the user chooses.
 pub(crate) fn fixed_keys() -> Vec<String> {

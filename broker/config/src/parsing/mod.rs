@@ -6,5 +6,6 @@ pub(crate) mod findings;
 pub(crate) mod locations;
 pub(crate) mod secret;
 pub(crate) mod source;
+mod typing;
 pub mod values;
 pub mod yaml;

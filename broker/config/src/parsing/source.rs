@@ -1,9 +1,9 @@
 //! Reads and deserializes configuration files, and reports errors with their location.
 //!
-//! A file is first parsed into a JSON *tree*. Environment variables such as `POSTHORN_EDGE__LISTEN`
-//! then override values in it, and finally it is deserialized. serde stops at the first error, so
-//! `deserialize` repeats until it has found all errors. It also *repairs* values that only have the
-//! wrong quotes, such as `1.10` where a string belongs, or `"80"` where a number belongs.
+//! A file is first parsed into a JSON *tree*, whose values get the types of their settings.
+//! Environment variables such as `POSTHORN_EDGE__LISTEN` then override values in it, and finally it
+//! is deserialized. serde stops at the first error, so `deserialize` repeats until it has found all
+//! errors.
 //!
 //! A *key* names a value, such as `cluster.peers[0]`. Its parts are *steps*:
 //! `["cluster", "peers", "[0]"]`. A variable names it by a *path*, such as `edge__listen`. A *rule*
@@ -13,13 +13,12 @@
 //! reload when one changes. The caller can also substitute texts for files there, to fall back to
 //! earlier versions.
 
-use std::cell::{LazyCell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use posthorn_base::text_file;
-use posthorn_types::json::tree::JsonTree;
 use posthorn_types::spelling::is_near;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -29,17 +28,12 @@ use crate::loading::fingerprint::{FILE_BYTES_MAX, Fingerprint};
 use crate::loading::folder::yaml_files_in;
 use crate::parsing::error::{ConfigError, Fault};
 use crate::parsing::locations::Locations;
+use crate::parsing::typing::{apply_types, parse_variable};
 use crate::parsing::yaml::{self, YamlError};
 
 const ENVIRONMENT_PREFIX: &str = "POSTHORN_";
 /// Maximum number of errors that are reported for one file.
 const ERRORS_MAX: usize = 100;
-/// The maximum number of values that `read_tree` repairs. Its text comes from a caller of the API,
-/// and a repair can cost a pass through the whole tree.
-const REPAIRS_MAX: usize = 100;
-/// After this many repairs, each value is tried alone. That costs as much as some passes through
-/// the tree, and saves a pass for each further repair.
-const REPAIRS_BEFORE_PROBING: usize = 8;
 
 /// The record of the files that were read within [`noting_files`].
 #[derive(Default)]
@@ -48,8 +42,7 @@ pub(crate) struct FileNotes {
     pub(crate) files: Fingerprint,
     /// The files as they were read.
     pub(crate) texts: FileTexts,
-    /// The tree of each deserialized file, with environment variables applied, and with the types
-    /// that the settings have.
+    /// The tree of each parsed file, with environment variables applied.
     trees: BTreeMap<PathBuf, Value>,
     /// Texts to use instead of what the files contain.
     substitutes: FileTexts,
@@ -82,11 +75,6 @@ pub struct Locator {
 
 /// An environment variable that overrides a setting: its name, the setting's path, and its value.
 type Override<'e> = (&'e String, String, &'e String);
-/// A deserialized file, and the tree that it was deserialized from.
-struct Parsed<T> {
-    value: T,
-    tree: Value,
-}
 
 thread_local! {
     static NOTES: RefCell<FileNotes> = RefCell::default();
@@ -119,22 +107,15 @@ pub(crate) fn read<T: DeserializeOwned>(
             return None;
         }
     };
-    let Parsed { value, tree } = parse_text(file, &text, environment, report)?;
-    NOTES.with_borrow_mut(|notes| notes.trees.insert(file.to_owned(), tree));
-    Some(value)
+    let tree = parse_text(file, &text, environment, report)?;
+    NOTES.with_borrow_mut(|notes| notes.trees.insert(file.to_owned(), tree.clone()));
+    deserialize_file(file, tree, environment, report)
 }
 
-/// Returns the tree of a file that `read` has read, with its values repaired.
-pub(crate) fn repaired_tree_of(file: &Path) -> Value {
+/// Returns the tree of a file that [`read`] has read, or null if it is not valid YAML. It has the
+/// environment variables, but no defaults.
+pub(crate) fn tree_of(file: &Path) -> Value {
     NOTES.with_borrow(|notes| notes.trees.get(file).cloned()).unwrap_or_default()
-}
-
-/// Returns the tree of a file that `read` has read, with the environment variables applied. It has
-/// neither defaults nor repairs.
-pub(crate) fn tree_of(file: &Path, environment: &[(String, String)]) -> Value {
-    let text = NOTES.with_borrow(|notes| notes.texts.0.get(file).cloned());
-    let ignore_errors = &drop;
-    text.and_then(|text| read_text(file, &text, environment, ignore_errors)).unwrap_or_default()
 }
 
 /// Like [`read`], but takes the content of the file from `text`.
@@ -144,76 +125,49 @@ pub(crate) fn read_text<T: DeserializeOwned>(
     environment: &[(String, String)],
     report: &dyn Fn(ConfigError),
 ) -> Option<T> {
-    parse_text(file, text, environment, report).map(|parsed| parsed.value)
+    let tree = parse_text(file, text, environment, report)?;
+    deserialize_file(file, tree, environment, report)
 }
 
-/// Deserializes a `tree` that was parsed from `text`, which is not a file. Also returns the
-/// repaired tree.
+/// Gives the values of `tree` the types of their settings, and deserializes it. It was parsed from
+/// `text`, which is not a file.
 pub(crate) fn read_tree<T: DeserializeOwned>(
-    tree: Value,
+    tree: &mut Value,
     text: &str,
     mut report: impl FnMut(Fault),
-) -> Option<(T, Value)> {
-    let locations = LazyCell::new(|| Locations::parse(text));
-    let spelling =
-        |steps: &[String]| Some(locations.as_ref()?.source_text(text, &key_of(steps))?.to_owned());
-    let no_overrides = &[];
-    let parsed = deserialize(tree, no_overrides, REPAIRS_MAX, spelling, |key, rule| {
-        report(Fault::new(key, rule));
-    })?;
-    Some((parsed.value, parsed.tree))
+) -> Option<T> {
+    apply_types(tree, text);
+    deserialize(tree, |key, rule| report(Fault::new(key, rule)))
 }
 
-/// Returns a copy of `tree` with its values repaired for `T`. For example, `1.10` and `no` become
-/// strings where `T` needs strings, spelled as in `text`. An invalid tree stays as it is.
-pub(crate) fn with_types<T: DeserializeOwned>(
-    tree: &Value,
-    text: &str,
-    environment: &[(String, String)],
-) -> Value {
-    let locations = LazyCell::new(|| Locations::parse(text));
-    let spelling =
-        |steps: &[String]| Some(locations.as_ref()?.source_text(text, &key_of(steps))?.to_owned());
-    let mut is_valid = true;
-    let report = |_: &str, _: &str| is_valid = false;
-    let parsed =
-        deserialize::<T>(tree.clone(), &overrides(environment), usize::MAX, spelling, report);
-    match parsed {
-        Some(parsed) if is_valid => parsed.tree,
-        Some(_) | None => tree.clone(),
-    }
-}
-
-/// Parses a text, applies the environment variables, and deserializes the result.
-fn parse_text<T: DeserializeOwned>(
+/// Parses the text of a file, and applies the environment variables.
+fn parse_text(
     file: &Path,
     text: &str,
     environment: &[(String, String)],
     report: &dyn Fn(ConfigError),
-) -> Option<Parsed<T>> {
-    // A character that only looks like a space can explain any error, so each error mentions it.
-    let hint = LazyCell::new(|| text_file::false_space_hint(text).map(|hint| format!("; {hint}")));
-    let report = |mut error: ConfigError| {
-        error.rule.push_str(hint.as_deref().unwrap_or_default());
-        report(error);
-    };
-
-    let mut tree = parse(file, text).map_err(&report).ok()?;
-    let overrides = overrides(environment);
-    for (name, path, value) in &overrides {
-        if let Err(rule) = put(&mut tree, path, parse_variable(value)) {
+) -> Option<Value> {
+    let mut tree = parse(file, text).map_err(report).ok()?;
+    apply_types(&mut tree, text);
+    for (name, path, value) in overrides(environment) {
+        if let Err(rule) = put(&mut tree, &path, parse_variable(&path, value)) {
             report(ConfigError::new(Path::new("environment"), name, rule));
         }
     }
+    Some(tree)
+}
 
-    let locations = LazyCell::new(|| Locations::parse(text));
-    let spelling = |steps: &[String]| {
-        let in_file = || locations.as_ref()?.source_text(text, &key_of(steps));
-        variable_at(&overrides, steps).or_else(in_file).map(str::to_owned)
-    };
-    let origin = if overrides.is_empty() { "" } else { " (with environment variables applied)" };
+/// Deserializes the tree of a file, to which the environment variables have been applied.
+fn deserialize_file<T: DeserializeOwned>(
+    file: &Path,
+    mut tree: Value,
+    environment: &[(String, String)],
+    report: &dyn Fn(ConfigError),
+) -> Option<T> {
+    let has_variables = !overrides(environment).is_empty();
+    let origin = if has_variables { " (with environment variables applied)" } else { "" };
     let is_empty = tree.is_null();
-    deserialize(tree, &overrides, usize::MAX, spelling, |key, rule| {
+    deserialize(&mut tree, |key, rule| {
         let rule = if is_empty { "the file is empty, or has only comments" } else { rule };
         report(ConfigError::new(file, key, format!("{rule}{origin}")));
     })
@@ -261,81 +215,24 @@ fn overrides(environment: &[(String, String)]) -> Vec<Override<'_>> {
     overrides
 }
 
-/// Parses the value of a variable as YAML. A line of text without quotes is taken whole, so `#` and
-/// `&` have no special meaning in it.
-fn parse_variable(raw: &str) -> Value {
-    let text = raw.trim();
-    let is_unquoted_line =
-        !text.starts_with(['"', '\'']) && !text.starts_with("!!") && !text.contains('\n');
-    match parse_value(raw) {
-        Ok(Value::String(_)) if is_unquoted_line => text.into(),
-        Ok(Value::Null) if is_unquoted_line && text.starts_with(['#', '&']) => text.into(),
-        Ok(value) => value,
-        Err(_) => raw.into(),
-    }
-}
-
-/// Parses a single value of YAML.
-fn parse_value(text: &str) -> Result<Value, serde_saphyr::Error> {
-    serde_saphyr::from_str_with_options(text, yaml::options()).map(|JsonTree(value)| value)
-}
-
-/// Returns the text of the variable that overrides the setting at `steps`.
-fn variable_at<'o>(overrides: &'o [Override<'_>], steps: &[String]) -> Option<&'o str> {
-    let path = steps.join("__");
-    overrides
-        .iter()
-        .rfind(|(_, overridden, _)| *overridden == path)
-        .map(|(.., value)| value.as_str())
-}
-
-/// Deserializes a tree, and reports all its errors.
+/// Deserializes a tree, and passes the key and the rule of each error to `report`.
 ///
-/// serde stops at the first error. So this function repairs or removes the invalid value, and tries
-/// again. It returns `None` if it removed anything but unknown keys, because errors in the rest
-/// could be mere consequences.
-///
-/// `spelling` returns how the value at some steps is spelled in the source. At most `repairs_max`
-/// values are repaired. `report` gets the key and the rule of each error.
+/// serde stops at the first error. So this function removes the invalid value, and tries again. It
+/// returns `None` if it removed anything but unknown keys, because errors in the rest could be mere
+/// consequences.
 fn deserialize<T: DeserializeOwned>(
-    mut tree: Value,
-    overrides: &[Override<'_>],
-    repairs_max: usize,
-    spelling: impl Fn(&[String]) -> Option<String>,
+    tree: &mut Value,
     mut report: impl FnMut(&str, &str),
-) -> Option<Parsed<T>> {
-    let mut repaired: BTreeSet<Vec<String>> = BTreeSet::new();
-    let mut single_repairs = 0;
+) -> Option<T> {
     let mut removed = BTreeSet::new();
     let mut is_usable = true;
     while removed.len() < ERRORS_MAX {
-        let error = match serde_path_to_error::deserialize(&tree) {
-            Ok(value) => return is_usable.then_some(Parsed { value, tree }),
+        let error = match serde_path_to_error::deserialize(&*tree) {
+            Ok(value) => return is_usable.then_some(value),
             Err(error) => error,
         };
         let mut steps = steps_of(error.path());
         let rule = error.inner().to_string();
-
-        // Repair a value that only has the wrong quotes, but each value only once.
-        let mut repair = |value: &mut Value, steps: &[String], rule: &str| {
-            if repaired.len() >= repairs_max || repaired.contains(steps) {
-                return false;
-            }
-            let variable = variable_at(overrides, steps);
-            let Some(requoted) = with_other_quotes(value, rule, variable, || spelling(steps))
-            else {
-                return false;
-            };
-            *value = requoted;
-            repaired.insert(steps.to_vec())
-        };
-        if value_at(&mut tree, &steps).is_some_and(|value| repair(value, &steps, &rule)) {
-            single_repairs += 1;
-            if single_repairs == REPAIRS_BEFORE_PROBING {
-                probe_each::<T>(&mut tree, &mut Vec::new(), &mut repair);
-            }
-            continue;
-        }
 
         // For an unknown key, serde's steps may end at the section that contains it. Add the key
         // then.
@@ -360,73 +257,10 @@ fn deserialize<T: DeserializeOwned>(
         while steps.last().is_some_and(|step| step.starts_with('[')) {
             steps.pop();
         }
-        remove(&mut tree, &steps)?;
+        remove(tree, &steps)?;
         removed.insert(steps);
     }
     None
-}
-
-/// Deserializes each scalar in the sections below `value` alone, in a tree that has nothing else.
-/// If the scalar is invalid, passes it to `repair` with its steps and the error. `steps` lead to
-/// `value`.
-fn probe_each<T: DeserializeOwned>(
-    value: &mut Value,
-    steps: &mut Vec<String>,
-    repair: &mut impl FnMut(&mut Value, &[String], &str) -> bool,
-) {
-    match value {
-        Value::Object(members) => {
-            for (name, member) in members {
-                steps.push(name.clone());
-                probe_each::<T>(member, steps, repair);
-                steps.pop();
-            }
-        }
-        Value::Bool(_) | Value::Number(_) | Value::String(_) => {
-            let wrap = |inner, name: &String| Value::from_iter([(name.clone(), inner)]);
-            let alone = steps.iter().rfold(value.clone(), wrap);
-            if let Err(error) = serde_path_to_error::deserialize::<_, T>(&alone)
-                && steps_of(error.path()) == *steps
-            {
-                repair(value, steps, &error.inner().to_string());
-            }
-        }
-        // The meaning of an item can depend on its index.
-        Value::Array(_) | Value::Null => (),
-    }
-}
-
-/// Returns the value as if it were quoted differently, if that is what the error `rule` demands.
-///
-/// YAML allows text without quotes that looks like a number or a boolean, and templates often put
-/// numbers and booleans in quotes. An environment `variable` can be text whatever it looks like.
-fn with_other_quotes(
-    value: &Value,
-    rule: &str,
-    variable: Option<&str>,
-    spelling: impl FnOnce() -> Option<String>,
-) -> Option<Value> {
-    let is_number_or_bool = |value: &Value| matches!(value, Value::Number(_) | Value::Bool(_));
-    match value {
-        // A number or a boolean where a string belongs: use its original spelling, such as `1.10`.
-        value if is_number_or_bool(value) && rule.ends_with(", expected a string") => {
-            Some(Value::String(spelling().unwrap_or_else(|| value.to_string())))
-        }
-        // A variable that looks like other YAML where a string belongs: use its text.
-        Value::Object(_) | Value::Array(_) | Value::Null
-            if rule.ends_with(", expected a string") =>
-        {
-            variable.map(Value::from)
-        }
-        // Another type where one of several words belongs: try it as a string, because the error
-        // for a wrong string lists the valid words.
-        value if yaml::expects_word(rule) => Some(value.to_string().into()),
-        // A string where a number or a boolean belongs: parse it again without its quotes.
-        Value::String(text) if rule.starts_with("invalid ") => {
-            parse_value(text).ok().filter(is_number_or_bool)
-        }
-        _ => None,
-    }
 }
 
 /// Runs `read`, and returns its result with the record of the files that it has read. A file that
@@ -583,74 +417,4 @@ fn put(tree: &mut Value, path: &str, value: Value) -> Result<(), String> {
     }
     *place = value;
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::parsing::values::Limit;
-
-    #[test]
-    fn text_that_looks_like_a_number_is_kept_as_written() {
-        let text = "base: &base { a: &a 1.10, b: 007 }\nof: { <<: *base, c: True, d: '0x1f', e: x, f: *a, g: 0xDEADBEEFDEADBEEFDEADBEEF }\nother: {}\n";
-        let environment = [("POSTHORN_OTHER__F".to_owned(), "2.50".to_owned())];
-        let read = |environment: &[(String, String)]| {
-            let report = |error: ConfigError| panic!("{error}");
-            let read: Option<BTreeMap<String, BTreeMap<String, String>>> =
-                read_text(Path::new("x.yaml"), text, environment, &report);
-            read.expect("it is valid").into_values().flatten().map(|(_, value)| value)
-        };
-        let expected = [
-            "1.10",
-            "007",
-            "1.10",
-            "007",
-            "True",
-            "0x1f",
-            "x",
-            "1.10",
-            "0xDEADBEEFDEADBEEFDEADBEEF",
-        ];
-        assert_eq!(read(&[]).collect::<Vec<_>>(), expected);
-        assert_eq!(read(&environment).next_back().as_deref(), Some("2.50"));
-        for value in [
-            "fd00:1:2:3:9808::",
-            "[fd00::1]",
-            "a: b",
-            "- a",
-            "~",
-            "Deploy #42",
-            "&a b",
-            "|",
-            "!str 7",
-            "100000000000000000001",
-            "0xDEADBEEFDEADBEEFDEADBEEF",
-        ] {
-            let environment = [("POSTHORN_OTHER__F".to_owned(), value.to_owned())];
-            assert_eq!(read(&environment).next_back().as_deref(), Some(value));
-        }
-    }
-
-    #[test]
-    fn numbers_and_booleans_can_have_quotes() {
-        #[derive(serde::Deserialize, Debug, PartialEq)]
-        struct Settings {
-            is_on: bool,
-            limits: Vec<Limit<u64>>,
-        }
-        let read = |text: &str| {
-            let errors = RefCell::new(Vec::new());
-            let report = |error: ConfigError| errors.borrow_mut().push(error.to_string());
-            let read: Option<Settings> = read_text(Path::new("x.yaml"), text, &[], &report);
-            read.ok_or(errors.take())
-        };
-        let limits = vec![Limit(Some(7)), Limit(None)];
-        assert_eq!(
-            read("is_on: 'true'\nlimits: ['7', 'none']"),
-            Ok(Settings { is_on: true, limits })
-        );
-        let errors = read("is_on: '7'\nlimits: ['x']").unwrap_err();
-        assert!(errors[0].ends_with("is_on: invalid type: integer `7`, expected true or false"));
-        assert_eq!(errors.len(), 2, "{errors:?}");
-    }
 }

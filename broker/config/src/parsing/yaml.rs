@@ -25,8 +25,11 @@ const REMEDIES: &[(&str, &str)] = &[
     ("quote", "put the whole value in one pair of quotes"),
     ("bracket", "close each bracket, or put the value in quotes"),
     (" flow ", "separate items by commas, and close each bracket"),
-    ("simple key", "write a colon and a space after each key"),
-    ("mapping values", "check the indentation, and put a value with a colon in quotes"),
+    ("simple key", "write a colon and a normal space after each key"),
+    (
+        "mapping values",
+        "check the indentation, replace no-break spaces, and put a value with a colon in quotes",
+    ),
     ("block mapping", "indent all keys of a section equally"),
     ("block collection", "indent all items of a list equally"),
     ("block sequence", "begin each item of a list on a new line"),
@@ -174,6 +177,9 @@ pub fn parse_with<T: DeserializeOwned>(text: &str, options: Options) -> Result<T
 
 /// Rewords serde's error for a value of the wrong type. Other rules stay as they are.
 pub(crate) fn without_rust_types(rule: &str) -> String {
+    if rule == "invalid socket address syntax" {
+        return "must be an IP address and a port, such as 127.0.0.1:8080".to_owned();
+    }
     if !rule.starts_with("invalid ") {
         return rule.to_owned();
     }
@@ -196,16 +202,11 @@ pub(crate) fn without_rust_types(rule: &str) -> String {
         "f32" | "f64" => "a number",
         "path string" => "the path of a file or folder",
         "socket address" => "an IP address and a port, such as 127.0.0.1:8080",
+        "string or map" | "map with a single key" => "a single word",
         "unit" => "only the word before the colon",
         other => integer.as_deref().unwrap_or(other),
     };
     format!("{found}, expected {expected}")
-}
-
-/// Whether serde's error is about an enum: it has found something other than a string where one of
-/// several words belongs.
-pub(crate) fn expects_word(rule: &str) -> bool {
-    rule.ends_with(", expected string or map") || rule.ends_with(", expected map with a single key")
 }
 
 /// Describes a Rust type such as `u64` or `a nonzero u16` in words. Returns `None` if it is not an

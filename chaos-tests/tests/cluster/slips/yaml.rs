@@ -37,6 +37,7 @@ fn syntax_errors_say_what_to_write() {
         ("a:\n\tb: 1\n", "indent with spaces"),
         ("a: *.example.com\n", "put a value that begins with * in quotes"),
         ("a: b: c\n", "put a value with a colon in quotes"),
+        ("a:\u{a0}b\nc: d\n", "no-break spaces"),
         ("a: \"\\d\"\n", "use single quotes"),
         ("a: [b\n", "close each bracket"),
         ("a: {{ name }}\n", "placeholder"),
@@ -59,6 +60,7 @@ fn a_value_of_the_wrong_type_is_told_the_right_one() {
         ("stages: { prod: 7 }", "expected a section of keys and values"),
         ("stages: { prod: { clients: plain } }", "expected a list, such as [a, b]"),
         ("stages: { prod: { clients: [true] } }", "`plain`"),
+        ("stages: { prod: { clients: [[plain]] } }", "list, expected a single word"),
         ("history_bytes_max: 1Mi", "\"1Mi\", expected an integer without a unit"),
         ("history_bytes_max: -1", "file.yaml:5:24: "),
     ] {

@@ -93,12 +93,12 @@ fn invalid_documents() -> Vec<(String, &'static str)> {
     let aliases = repeated(40, |at| format!("t{at}: *long"));
     let nested = repeated(40, |at| format!("&a{} [*a{at}, *a{at}]", at + 1));
     let dangling = repeated(200, |at| format!("r{at}: {{ target: integrations/none }}"));
-    let numbers = repeated(150, |at| format!("n{at}: {at}"));
+    let lists = repeated(150, |at| format!("n{at}: [{at}]"));
     let rules = repeated(101, |at| format!("{{ groups: g{at} }}"));
     let responses = repeated(101, |at| format!("/{at}/: {{}}"));
     vec![
         (changed("stages: { prod: { clients: [hub, { anonymous: null }] } }"), "prod.clients[1]"),
-        (changed(&format!("tags: {{ {numbers} }}")), "expected a string"),
+        (changed(&format!("tags: {{ {lists} }}")), "expected a string"),
         (changed(&format!("stages: {{ prod: {{ history: [{rules}] }} }}")), "prod.history"),
         (
             changed(&format!(
