@@ -35,7 +35,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use posthorn_base::text_file;
 use serde_json::{Map, Value};
 
 pub use crate::code_location::{JAVA_CLIENT_VERSION, java_client_command};
@@ -322,11 +321,7 @@ fn parse_known_format(text: &str) -> Result<ParsedValue, String> {
             .to_owned(),
         Err(error) => format!("is neither JSON nor YAML: {error}"),
     };
-    // A character that only looks like a space, such as a no-break space, may be the cause.
-    match text_file::false_space_hint(text) {
-        Some(hint) => Err(format!("{why}; {hint}")),
-        None => Err(why),
-    }
+    Err(why)
 }
 
 fn has_known_format(content: &Value) -> bool {
