@@ -25,7 +25,6 @@
 
 mod brackets;
 mod keywords;
-mod match_starts;
 mod meter;
 mod metered;
 mod name_patterns;

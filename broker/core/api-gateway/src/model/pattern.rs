@@ -1,6 +1,9 @@
 //! Implements the JSON Schema keyword `pattern`, with a search whose work is charged to a
-//! [`Meter`], in *steps*. It replaces the search of the `jsonschema` crate ("the library"), whose
-//! work cannot be limited.
+//! [`Meter`], in *steps*. It replaces the search of the `jsonschema` crate ("the library").
+//!
+//! The library can limit a pattern's size, but cannot stop a search or report its work. Charging
+//! the worst case, length times size, would reject valid messages: `^(\w+ ){1,5000}$` has over ten
+//! thousand states, of which a search needs only a few at a time.
 //!
 //! A pattern is compiled to an NFA. A search takes time in proportion to the text and to the
 //! *width*: the number of NFA states that are active together. A DFA is faster, because each of its
@@ -31,7 +34,6 @@ use regex_automata::nfa::thompson::{self, NFA, State, WhichCaptures};
 use serde_json::Value;
 
 use crate::model::brackets::escape_first_brackets;
-use crate::model::match_starts::MatchStarts;
 use crate::model::meter::Meter;
 use crate::model::metered::{Metered, MeteredJson};
 use crate::model::pattern_table::{PatternTable, active_states};
@@ -92,9 +94,6 @@ struct Automaton {
     dfa: DFA,
     /// The complete DFA, unless it is too large.
     table: Option<PatternTable>,
-    /// The places at which a match may start. Only a pattern with a Unicode boundary has them,
-    /// because it may need a search without a DFA.
-    starts: Option<MatchStarts>,
 }
 
 /// The partial DFAs that one validation has built, except the one that is in use.
@@ -184,8 +183,7 @@ impl Pattern {
             Matcher::Class(_) => size_of::<Pattern>() + self.source.len() * BYTES_PER_SOURCE_BYTE,
             // The NFA's vectors may have grown to twice their length.
             Matcher::Automaton(automaton) => {
-                let starts = automaton.starts.as_ref().map_or(0, MatchStarts::bytes);
-                size_of::<Automaton>() + starts + 2 * automaton.dfa.get_nfa().memory_usage()
+                size_of::<Automaton>() + 2 * automaton.dfa.get_nfa().memory_usage()
             }
         };
         PATTERN_OVERHEAD_BYTES + self.source.len() + compiled
@@ -233,7 +231,7 @@ impl Pattern {
     /// Searches without the table. Returns whether the pattern matches, and an upper bound for the
     /// width.
     fn search(&self, text: &str, meter: &Meter<'_>) -> (bool, usize) {
-        let Automaton { dfa, starts, .. } = match &self.matcher {
+        let Automaton { dfa, .. } = match &self.matcher {
             Matcher::Class(class) => return (class.is_match(text), 1),
             Matcher::Automaton(automaton) => &**automaton,
         };
@@ -251,7 +249,7 @@ impl Pattern {
         partial_dfas.put(key, partial);
         match is_match {
             Some(is_match) => (is_match, width),
-            None => search_without_dfa(dfa.get_nfa(), starts.as_ref(), text, meter),
+            None => search_without_dfa(dfa.get_nfa(), text, meter),
         }
     }
 }
@@ -361,9 +359,7 @@ fn compile_automaton(source: &str, bytes_max: usize) -> Option<Matcher> {
     // definition share a memory limit, so that limits their total time, too. In a definition from a
     // node's files, each pattern has its own limit.
     let table = PatternTable::build(&dfa, bytes_max / MEMORY_BYTES_PER_STEP);
-    let has_boundaries = dfa.get_nfa().look_set_any().contains_word_unicode();
-    let starts = if has_boundaries { MatchStarts::from_pattern(source) } else { None };
-    Some(Matcher::Automaton(Box::new(Automaton { dfa, table, starts })))
+    Some(Matcher::Automaton(Box::new(Automaton { dfa, table })))
 }
 
 /// The charge for a search by the library, which may follow `width` states for each byte.
@@ -371,34 +367,18 @@ pub(super) fn library_steps(text: &str, width: usize) -> usize {
     LIBRARY_SEARCH_STEPS + text.len() * width / TEXT_BYTES_PER_STEP
 }
 
-/// Simulates the NFA, by following all active states for each byte. While no state is active, it
-/// skips to the next of the `starts`.
+/// Simulates the NFA, by following all active states for each byte.
 ///
 /// Returns whether the pattern matches, and the largest number of active states.
-fn search_without_dfa(
-    nfa: &NFA,
-    starts: Option<&MatchStarts>,
-    text: &str,
-    meter: &Meter<'_>,
-) -> (bool, usize) {
+fn search_without_dfa(nfa: &NFA, text: &str, meter: &Meter<'_>) -> (bool, usize) {
     meter.charge(TRANSITION_STEPS + nfa.states().len() / PREPARED_STATES_PER_STEP);
     // For each state: the last position in the text at which it was visited.
     let mut visited_at = vec![usize::MAX; nfa.states().len()];
     let mut active = Vec::new();
     let mut active_after_byte = Vec::new();
     let mut width = 0;
-    let mut at = 0;
 
-    while at <= text.len() {
-        if active.is_empty()
-            && let Some(starts) = starts
-        {
-            meter.charge(starts.steps_to_find());
-            at = text.ceil_char_boundary(at);
-            let Some(offset) = starts.find(&text[at..]) else { break };
-            at += offset;
-        }
-
+    for at in 0..=text.len() {
         let byte = text.as_bytes().get(at).copied();
         // A match may begin at any character.
         if text.is_char_boundary(at) {
@@ -443,7 +423,6 @@ fn search_without_dfa(
         meter.charge(1 + visits);
         width = width.max(visits);
         std::mem::swap(&mut active, &mut active_after_byte);
-        at += 1;
     }
     (false, width)
 }
