@@ -2,6 +2,10 @@
 //!
 //! Settings that the file lacks are read from OpenTelemetry's environment variables, which begin
 //! with `OTEL_`.
+//!
+//! The exporter cannot be left to read them. It ignores `CERTIFICATE` and `SDK_DISABLED`, cannot
+//! tell `posthorn check` which values are unusable, and does not choose the protocol by the port.
+//! With the node's own TLS channel, it also ignores `ENDPOINT`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,5 +1,9 @@
 //! A queue of lines, and the thread that writes them to a file or a standard stream.
 //!
+//! `tracing_appender::non_blocking` would not do. It limits lines instead of bytes, has one limit
+//! for all senders, and does not count the lines that a full disk loses. So a flood of rejected
+//! calls could displace the audit log's other lines.
+//!
 //! Invariants:
 //!
 //! * Only that thread waits for the destination. Lines that do not fit into the queue, or that
