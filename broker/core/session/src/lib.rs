@@ -1,22 +1,11 @@
-//! The shared state of one connection: its queues of messages, its profile (user, groups, tags and
-//! permissions), and its replication to another node.
+//! The shared state of one connection: its queues of messages, and its profile (user, groups, tags
+//! and permissions).
 //!
-//! Each connection has a task that reads and writes its socket. Other tasks queue messages for the
-//! client, or change its profile. A [`Session`] has all state that these tasks share. The
-//! connection's task fetches its work with [`Session::take_work`], mainly from the *outbox*, the
-//! queue of messages for the socket.
+//! Each connection has a task that reads and writes its socket. Other tasks add messages for the
+//! client with [`Session::queue`]. The connection's task fetches its work with
+//! [`Session::take_work`], mainly from the *outbox*, the queue of messages for the socket.
 //!
-//! A session outlives a socket if its client is *reliable*: the client acknowledges numbered
-//! messages, and can *resume* the connection on a new socket. Such a session has one of two roles.
-//! It is either the *owner's*, at the node that serves the connection, or a *copy* at the
-//! *standby*, which is another node that can take the connection over. The owner keeps that copy up
-//! to date with *records*, one for each change.
-//!
-//! A message is either a *post* to this connection, or is *published* to a topic, such as a group.
-//! A topic can have a *history*, which stores its messages, and which the connection then
-//! *follows*. A message of a history has a *mark* with its position there. These messages are
-//! paced: they wait in *waitlists* until the client's *read window*, a limit for its unread bytes,
-//! lets them through.
+//! This file handles *plain* messages, which go straight to the outbox. `kinds` has the others.
 //!
 //! No call waits or does I/O. Each adds its consequences to an [`Effects`], named `out`, which the
 //! caller then performs. A caller that must wait leaves a value of the type `R`, and later gets it
@@ -26,7 +15,7 @@
 //!
 //! | part | its state | job |
 //! |---|---|---|
-//! | `lib`, `closing`, `departure`, `moving`, `reading`, `swap` | [`Session`] | the calls, which join the parts |
+//! | `lib`, `kinds`, `closing`, `departure`, `moving`, `reading`, `responding`, `swap` | [`Session`] | the calls, which join the parts |
 //! | `encodings` | | the frames of each kind of client |
 //! | `profile` | `Profile` | user, groups, tags and permissions |
 //! | `histories` | `Follows` | reads histories as fast as the client takes them |
@@ -42,6 +31,7 @@ mod departure;
 pub mod effects;
 pub mod encodings;
 pub mod histories;
+mod kinds;
 pub mod messages;
 mod moving;
 pub mod profile;
@@ -50,6 +40,7 @@ mod queues;
 mod reading;
 pub mod record;
 pub mod requests;
+mod responding;
 pub mod swap;
 #[cfg(test)]
 mod tests;
@@ -59,33 +50,26 @@ use std::time::Instant;
 
 use posthorn_types::close::CloseCause;
 use posthorn_types::limits::key_budget::KeyBudget;
-use posthorn_types::message::history;
 use posthorn_types::message::idempotency::{Fingerprint, IdempotencyKey, KeyUse, PostKeys};
-use posthorn_types::message::outcome::{DeliverError, Outcome};
-use posthorn_types::message::post::PostBody;
+use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::websocket::{COPIED_BYTES_MAX, Message, MessageVolume, Splice};
 use posthorn_types::queues::outbox::{OutboxPosition, Progress};
 use smallvec::SmallVec;
 
 pub use crate::copies::replication::{QueuedEffect, StandbyEvent};
-use crate::copies::standby::UNKNOWN_EVENTS_MAX;
 use crate::effects::Effects;
 use crate::histories::follows::Follows;
-use crate::histories::pacing::{Checkpoint, Pacer};
-use crate::histories::window::ReadWindow;
+use crate::histories::pacing::Checkpoint;
 use crate::messages::budget::{Budget, ClientBacklog, PayloadShare};
 use crate::messages::outgoing::{EncodedMessage, Outgoing};
 pub use crate::moving::AppliedRecord;
 use crate::profile::{GroupClientState, Profile};
-use crate::protocol::{ClientRequest, Protocol};
+use crate::protocol::Protocol;
 pub use crate::queues::Accepted;
-use crate::queues::owner::NewMessage;
 pub use crate::queues::owner::Queued;
-use crate::queues::{PlainMessage, Queues, SessionRole};
-use crate::record::{MessageRecord, Record};
+use crate::queues::{PlainMessage, Queues};
 use crate::requests::pending_messages::PendingMessages;
 use crate::requests::pending_requests::PendingClientRequests;
-use crate::requests::responses::ClientResponses;
 
 /// The size above which a message is preceded by an announcement of its size, so that the client
 /// does not take the long wait for a dead connection. A message up to this size arrives before the
@@ -128,8 +112,7 @@ pub struct TaskWork {
 }
 
 impl<R> Session<R> {
-    /// Creates the session of a new connection. `client` is set for a client of a *hub*, the
-    /// endpoint for client libraries that speak Web PubSub's protocols.
+    /// Creates the session of a new connection. `client` is `None` for a plain client.
     pub fn new(budget: &Arc<Budget>, client: Option<GroupClientState>) -> Session<R> {
         let profile = Profile::new(client);
         let is_reliable = profile.protocol().is_some_and(Protocol::is_reliable);
@@ -170,24 +153,14 @@ impl<R> Session<R> {
     // ---- messages ----
 
     /// Queues a message for the client, unless a recent post had the same idempotency key.
-    ///
-    /// A standby's copy keeps a published message in case it takes over, but does not accept the
-    /// message: it returns `Gone`.
     pub fn queue(
         &mut self,
         now: Instant,
         outgoing: &Outgoing<'_>,
         out: &mut Effects<R>,
     ) -> Result<Accepted, DeliverError> {
-        // A closing connection accepts only two kinds of message, which may precede the Close
-        // frame: responses to the client, and messages of histories that were accepted before the
-        // close.
-        let is_response = matches!(outgoing.post.body, PostBody::Encoded(_));
-        if self.is_over() && !self.is_copy() && !is_response {
-            let is_owed = outgoing.post.body.mark().is_some() && self.is_catching_up();
-            if !is_owed {
-                return Err(DeliverError::Gone);
-            }
+        if self.is_over() && !self.accepts_after_close(outgoing) {
+            return Err(DeliverError::Gone);
         }
 
         // Only a post, which has no topic, is checked against `recent_keys`.
@@ -195,11 +168,9 @@ impl<R> Session<R> {
         if let (Some(post_key), None) = (outgoing.post.idempotency_key, outgoing.topic) {
             let fingerprint = outgoing.post.body.fingerprint();
             match self.recent_keys.look_up(now, post_key, fingerprint) {
-                // A position in the outbox may be that of an earlier socket.
-                KeyUse::Accepted(Queued::At(_)) if self.is_reliable() => {
-                    return Ok(Accepted { queued: self.last_queued(), is_repeated: true });
+                KeyUse::Accepted(first) => {
+                    return Ok(Accepted { queued: self.locate_repeated(first), is_repeated: true });
                 }
-                KeyUse::Accepted(queued) => return Ok(Accepted { queued, is_repeated: true }),
                 KeyUse::Conflict => return Err(DeliverError::KeyReused),
                 KeyUse::Never => key = Some((post_key, fingerprint)),
             }
@@ -214,7 +185,7 @@ impl<R> Session<R> {
         Ok(Accepted { queued, is_repeated: false })
     }
 
-    /// Encodes a message, and adds it to the queue for its kind: of a history, plain, or numbered.
+    /// Decides the kind of a message, and passes it to the function for that kind.
     fn push(
         &mut self,
         now: Instant,
@@ -223,41 +194,39 @@ impl<R> Session<R> {
         out: &mut Effects<R>,
     ) -> Result<Queued, DeliverError> {
         if outgoing.post.body.mark().is_some() {
-            return self.pacer(now).ok_or(DeliverError::Gone)?.push(outgoing, out);
+            return self.push_from_history(now, outgoing, out);
         }
-
-        let Outgoing { publication, is_repeatable, when_full, .. } = *outgoing;
         let encoding = self.profile.encoding();
-        let share = PayloadShare::OneOf(outgoing.sharers);
-        let expires_at = outgoing.post.time_to_live.map(|time_to_live| now + time_to_live);
-        let frame = match outgoing.encode(encoding, self.queues.budget()) {
-            EncodedMessage::Numbered(frame) => frame,
-            // A message without a number cannot be sent again later, so it needs a socket now.
-            EncodedMessage::Plain(_) if !self.queues.is_reachable() => {
-                return Err(DeliverError::Gone);
-            }
+        match outgoing.encode(encoding, self.queues.budget()) {
             EncodedMessage::Plain(message) => {
-                let is_for_encoding = encoding.is_some();
-                let plain = PlainMessage { message, share, expires_at, is_for_encoding, when_full };
-                let position = self.queues.push_plain(plain);
-                self.close_if_too_slow(out);
-                return position.map(Queued::At);
+                let plain = PlainMessage {
+                    message,
+                    share: PayloadShare::OneOf(outgoing.sharers),
+                    expires_at: outgoing.expires_at(now),
+                    is_for_encoding: encoding.is_some(),
+                    when_full: outgoing.when_full,
+                };
+                self.push_plain(plain, out)
             }
-        };
+            EncodedMessage::Numbered(frame) if self.is_copy() => {
+                self.push_to_copy(now, outgoing, frame)
+            }
+            EncodedMessage::Numbered(frame) => self.push_numbered(now, outgoing, frame, key, out),
+        }
+    }
 
-        // A copy must not number a published message, because the owner decides the numbers. It
-        // only keeps the message.
-        if let SessionRole::Standby(standby) = &mut self.queues.role
-            && let Some(id) = publication
-        {
-            let limits = self.queues.charge.budget.limits.unacknowledged;
-            standby.messages.on_published(now, limits, id, (frame, expires_at));
+    /// Adds a message to the outbox. It cannot be sent again later, so it needs a socket now.
+    fn push_plain(
+        &mut self,
+        plain: PlainMessage,
+        out: &mut Effects<R>,
+    ) -> Result<Queued, DeliverError> {
+        if !self.queues.is_reachable() {
             return Err(DeliverError::Gone);
         }
-
-        let record =
-            MessageRecord { expires_at, publication, key, ..MessageRecord::from_frame(frame) };
-        self.queues.push_numbered(now, NewMessage { record, is_repeatable, share }, out)
+        let position = self.queues.push_plain(plain);
+        self.close_if_too_slow(out);
+        position.map(Queued::At)
     }
 
     /// Responds to `caller`, the sender of a message that was just queued, once the message has
@@ -266,92 +235,9 @@ impl<R> Session<R> {
         self.queues.wait(queued, progress, caller, out);
     }
 
-    /// Returns a `Queued` with which `wait` waits for all messages that were queued so far.
-    pub fn last_queued(&self) -> Queued {
-        if self.is_reliable() { Queued::Held } else { Queued::At(self.queues.outbox.last()) }
-    }
-
     /// The bytes that wait for the client, if this node owns the connection or is about to.
     pub fn backlog(&self) -> ClientBacklog {
         self.queues.backlog()
-    }
-
-    /// The bytes of the backlog, plus those of the messages in the waitlists.
-    pub fn waiting_bytes(&self) -> u64 {
-        self.backlog().bytes()
-            + self.profile.follows().map_or(0, |follows| follows.waitlists.bytes())
-    }
-
-    /// Notes that the client has received all numbered messages up to `number`. Publishers may wait
-    /// for the receipt of some of these messages. Returns the history positions of those messages.
-    pub fn on_acknowledged(
-        &mut self,
-        now: Instant,
-        number: u64,
-        out: &mut Effects<R>,
-    ) -> Vec<history::Position> {
-        let limits = self.queues.budget().limits.unacknowledged;
-        let Some(owner) = self.queues.role.owner() else { return Vec::new() };
-        // A number beyond the last message proves no receipt. Numbers begin at 1, so 0 selects no
-        // message.
-        let received_up_to = if number <= owner.messages.last() { number } else { 0 };
-        let arrived = owner.messages.awaited.take_until(received_up_to);
-        owner.on_acknowledged(now, number, limits, out);
-        if let Some(window) = self.window() {
-            window.on_acknowledged(now, number);
-        }
-        self.serve_waitlists(now, out);
-        arrived
-    }
-
-    // ---- the client's requests ----
-
-    /// Notes a request of the client. From now on, a client that can resume gets a response to it,
-    /// at any socket and any node.
-    pub fn on_request(&mut self, request: &ClientRequest, out: &mut Effects<R>) {
-        self.responses(out).on_request(request);
-    }
-
-    /// Queues the response to a request. If that fails, a client that can resume gets a short
-    /// response instead, which only says whether the request has succeeded. Another is closed.
-    pub fn respond(
-        &mut self,
-        now: Instant,
-        request: &ClientRequest,
-        response: Message,
-        out: &mut Effects<R>,
-    ) -> Outcome {
-        let queued = self.responses(out).respond(now, request, response);
-        self.close_if_too_slow(out);
-        queued
-    }
-
-    /// Notes that a request of the client has succeeded, and must not be performed again.
-    pub fn on_succeeded(&mut self, ack_id: u64, out: &mut Effects<R>) {
-        self.profile.on_succeeded(ack_id);
-        self.queues.replicate(|| Record::Succeeded(ack_id), out);
-    }
-
-    /// The requests of a reliable client that will still get a response.
-    pub fn open_requests(&self) -> Vec<ClientRequest> {
-        match self.profile.pending_requests() {
-            Some(pending) if self.is_reliable() => pending.open_requests(),
-            Some(_) | None => Vec::new(),
-        }
-    }
-
-    /// Whether a request of a reliable client has no response yet, or an unwritten one. That can
-    /// outlast the request's call, because a response may wait for the standby.
-    pub fn owes_responses(&self) -> bool {
-        self.profile.pending_requests().is_some_and(|pending| !pending.is_empty())
-    }
-
-    /// How often a standby has taken over because the owner has failed. Each time, the former owner
-    /// may have performed requests of which the standby has no record.
-    pub fn failovers(&self) -> u64 {
-        // `events` numbers the connection's events for backends. Each such takeover skips
-        // `UNKNOWN_EVENTS_MAX` numbers, which the former owner may have used.
-        self.profile.events / UNKNOWN_EVENTS_MAX
     }
 
     // ---- for the connection's task ----
@@ -374,13 +260,7 @@ impl<R> Session<R> {
             }
         }
 
-        self.continue_move(now, out);
-        // A closing connection may still owe the client messages of histories.
-        self.continue_closing();
-        // The task is already awake, so the messages that leave the waitlists need not wake it.
-        let wakes = out.wakes;
-        self.serve_waitlists(now, out);
-        out.wakes = wakes;
+        self.release_held_messages(now, out);
 
         let mut work = TaskWork { handled: self.calls.take_handled(), ..TaskWork::default() };
         self.take_messages(now, bytes_max, &mut work);
@@ -389,13 +269,7 @@ impl<R> Session<R> {
         if bytes_max > 0 {
             work.ping = work.ping.or_else(|| self.queues.outbox.poll_ping());
         }
-        // If the client may resume, a close drops the outbox. So the task gets the close request
-        // only after it has taken all messages, unless it takes no messages now.
-        let must_empty_outbox_first = bytes_max > 0
-            && !self.queues.outbox.is_empty()
-            && self.is_reliable()
-            && !self.is_over();
-        if !must_empty_outbox_first {
+        if bytes_max == 0 || !self.must_empty_outbox_before_close() {
             work.close = self.take_close_request();
         }
 
@@ -447,18 +321,10 @@ impl<R> Session<R> {
     fn take_message(&mut self, now: Instant) -> Option<(Message, Option<Splice>, Option<u64>)> {
         let message = self.queues.outbox.take(now);
         let position = self.queues.outbox.taken();
-        let Some(owner) = self.queues.role.owner() else {
-            return Some((message?, self.profile.take_splice(position), None));
-        };
-        // For a numbered message, the outbox has only a placeholder. The frame is in `unwritten`.
-        match (owner.unwritten.take(position), message?) {
-            (Some((number, frame)), _) => Some((
-                frame.message().clone(),
-                self.profile.protocol()?.number(&frame, number),
-                Some(number),
-            )),
-            (None, plain) => Some((plain, None, None)),
+        if self.is_reliable() {
+            return self.number_taken(message, position);
         }
+        Some((message?, self.profile.take_splice(position), None))
     }
 
     /// Takes the pending request to close the connection. If its cause is final, the session
@@ -481,97 +347,8 @@ impl<R> Session<R> {
         true
     }
 
-    /// The position in the last Ping of the read window, if that has no Pong yet. Any further Ping
-    /// must name this position, because the client may respond only to the newest.
-    pub fn pending_ping(&self) -> Option<OutboxPosition> {
-        self.profile.follows()?.window.pending_ping()
-    }
-
-    /// Notes whether the task reads all that the client sends. If it does not, Pongs wait unread in
-    /// the socket, and the read window cannot rely on them.
-    pub fn set_listening(&mut self, now: Instant, is_listening: bool) {
-        if let Some(window) = self.window() {
-            window.set_listening(now, is_listening);
-        }
-    }
-
-    /// Notes that the client has lost its socket or is about to, and may resume.
-    pub fn suspend(&mut self, now: Instant, out: &mut Effects<R>) {
-        if let Some(window) = self.window() {
-            window.on_socket_lost();
-        }
-        self.responses(out).on_suspended();
-        self.queues.suspend(now, out);
-    }
-
-    /// Notes that the client has a new socket, and queues the unacknowledged messages and the kept
-    /// responses again.
-    pub fn resume(&mut self, now: Instant) {
-        if let Some(owner) = self.queues.role.owner() {
-            // The new socket has not got any message yet.
-            let last_written = 0;
-            owner.resume(now, last_written, &mut self.queues.outbox);
-            if let Some(pending) = self.profile.pending_requests_mut() {
-                pending.on_resumed(&mut self.queues.outbox);
-            }
-        }
-    }
-
-    // ---- its state ----
-
-    /// Whether the connection accepts no more messages. One whose client may resume still accepts
-    /// them while its socket is closing.
+    /// Whether the connection accepts no more messages.
     pub fn is_over(&self) -> bool {
         self.queues.is_over()
-    }
-
-    /// Whether the client can resume, and this node owns the connection.
-    pub fn is_reliable(&self) -> bool {
-        self.queues.owner().is_some()
-    }
-
-    /// Whether the client is reliable, and has no socket at the moment.
-    pub fn is_suspended(&self) -> bool {
-        self.queues.is_suspended()
-    }
-
-    /// Since when a reliable client has had no socket. `None` if it has one, or is not reliable.
-    pub fn away_since(&self) -> Option<Instant> {
-        self.queues.owner()?.suspended_at
-    }
-
-    /// Whether another node may have a copy, and so may have taken the connection over.
-    pub fn had_standby(&self) -> bool {
-        self.queues.protection().is_some()
-    }
-
-    /// Whether this is the standby's copy of another node's connection.
-    pub fn is_copy(&self) -> bool {
-        self.queues.standby().is_some()
-    }
-
-    // ---- its parts ----
-
-    fn responses<'s>(&'s mut self, out: &'s mut Effects<R>) -> ClientResponses<'s, R> {
-        ClientResponses { queues: &mut self.queues, requester: self.profile.as_requester(), out }
-    }
-
-    /// The part that passes messages of histories to the queues, or `None` if the connection
-    /// follows no history or takes no more of these messages.
-    fn pacer(&mut self, now: Instant) -> Option<Pacer<'_, R>> {
-        self.profile.follows()?;
-        let encoding = self.profile.encoding();
-        Pacer::new(now, self.profile.follows_if_any()?, &mut self.queues, encoding)
-    }
-
-    /// Moves waiting messages of histories to the queues, as far as the client's window allows.
-    fn serve_waitlists(&mut self, now: Instant, out: &mut Effects<R>) {
-        if let Some(mut pacer) = self.pacer(now) {
-            pacer.fill_window(out);
-        }
-    }
-
-    fn window(&mut self) -> Option<&mut ReadWindow> {
-        Some(&mut self.profile.follows_if_any()?.window)
     }
 }

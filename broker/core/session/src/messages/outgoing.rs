@@ -2,11 +2,10 @@
 //!
 //! A message is encoded into a *frame* for each client protocol. All clients with that protocol
 //! share the frame, so it is encoded only once, and counts only once in the node's memory *budget*.
-//!
-//! A *reliable* client acknowledges its messages, so each gets a sequence number.
 
 use std::cell::{OnceCell, RefCell};
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use posthorn_types::message::frame::SharedFrame;
@@ -114,6 +113,11 @@ impl<'p> Outgoing<'p> {
     /// values have the same message, so that all share its frames.
     pub fn shared_by(self, sharers: usize, encodings: Option<&'p Encodings>) -> Outgoing<'p> {
         Outgoing { sharers: sharers.max(1), shared_frames: encodings, ..self }
+    }
+
+    /// When the message expires, if it is queued `now`.
+    pub(crate) fn expires_at(&self, now: Instant) -> Option<Instant> {
+        self.post.time_to_live.map(|time_to_live| now + time_to_live)
     }
 
     /// Returns one copy of the post for all clients that keep the message for later.
