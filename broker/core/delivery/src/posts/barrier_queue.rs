@@ -1,8 +1,7 @@
 //! Holds the requests for connections that this node does not know, in the order of their arrival.
 //!
-//! This node's replica of the cluster's directory may be behind, and lack a new connection. So the
-//! requests wait for a *barrier*, which brings the replica up to date. A connection that is still
-//! unknown afterwards is gone.
+//! The requests wait for a *barrier*, which brings this node's replica of the directory up to date.
+//! A connection that is still unknown afterwards is gone.
 //!
 //! That conclusion only holds for the requests that arrived before the barrier began, which the
 //! barrier *covers*. A later request may be for a connection that was registered after the barrier

@@ -5,7 +5,7 @@
 //!
 //! So this file tracks each connection's *flight*: its requests that have no outcome yet. Each is
 //! either *sent*, and awaits its response, or is *held* here. All sent requests of a flight have
-//! gone to one *run* (one lifetime of a node). A request is held if:
+//! gone to one [`NodeRun`]. A request is held if:
 //!
 //! * it is for another run, and the sent requests still lack responses,
 //! * it was rejected because of a move, or

@@ -2,11 +2,13 @@
 
 use posthorn_cluster::directory;
 use posthorn_cluster::directory::update_batcher::DirectoryChange;
+use posthorn_types::message::command::Command;
 use posthorn_types::message::outcome::{CommandOutcome, CommandResult};
 use posthorn_types::message::post::Post;
 use posthorn_types::message::websocket::Message;
 
 use super::*;
+use crate::posts::moves::MOVE_MAX;
 use crate::tests::*;
 
 #[test]
