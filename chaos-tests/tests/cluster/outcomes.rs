@@ -281,6 +281,30 @@ async fn idempotency_keys_of_different_callers_are_independent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_debug_log_says_why_a_post_was_rejected_and_has_no_secret() {
+    let token = "secret-token";
+    let hash = Sha256::digest(token.as_bytes());
+    let settings = format!(
+        "log: {{ filter: \"info,openraft=error,posthorn=debug\" }}\n\
+         principals:\n  ada:\n    permissions: ['*/*/post']\n    token_sha256: [{hash}]\n"
+    );
+    let cluster = Cluster::of(1).settings(settings).start().await;
+    let mut client = cluster.client(0).await;
+    let id = client.id().await;
+    let api = ManagementClient::new(cluster.node(0).at("api")).with_token(token);
+    assert_eq!(post(&api, &id, "key", b"secret-payload 1").await.status, 200);
+    assert_eq!(post(&api, &id, "key", b"secret-payload 2").await.status, 409);
+    assert_eq!(post(&api, UNKNOWN, "key", b"secret-payload 3").await.status, 410);
+
+    let log = cluster.await_log(0, "rejecting a post or command").await;
+    let rejections: Vec<_> = log.lines().filter(|line| line.contains("rejecting a post")).collect();
+    let [reused, gone] = rejections[..] else { panic!("{rejections:#?}") };
+    assert!(reused.contains(&id) && reused.contains("key was already used"), "{reused}");
+    assert!(gone.contains(UNKNOWN) && gone.contains("directory does not have"), "{gone}");
+    assert!(!log.contains("secret-payload") && !log.contains(token), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn posts_to_an_evicted_node_fail_before_their_deadline() {
     let mut cluster = Cluster::of(3).start().await;
     let mut client = cluster.client(2).await;

@@ -1,6 +1,7 @@
-//! Implements `posthorn.v1.ConnectionService`: converts gRPC requests to *posts* (messages from a
-//! backend to one connection) and to other calls for one connection, and their outcomes to
-//! responses.
+//! Implements `posthorn.v1.ConnectionService`: converts gRPC requests to posts and to other calls
+//! for one connection, and their outcomes to responses. The reading calls are in `queries`.
+
+mod queries;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,21 +12,19 @@ use posthorn_auth::principal::Verb;
 use posthorn_auth::scope::Scope;
 use posthorn_authorization::callers::Caller;
 use posthorn_config::node::ApiSettings;
-use posthorn_engine::delivery::wire::answers::encode_session;
-use posthorn_engine::entry_points::{Engine, FoundConnection};
+use posthorn_engine::entry_points::Engine;
 use posthorn_proto::v1::connection_service_server::ConnectionService;
 use posthorn_proto::v1::post_to_connection_request::Payload;
 use posthorn_proto::v1::{
-    Connection, DeleteConnectionRequest, DeleteConnectionResponse, GetConnectionRequest,
-    GetConnectionResponse, ListConnectionsRequest, ListConnectionsResponse,
-    PostToConnectionRequest, PostToConnectionResponse, PostToConnectionsRequest,
-    PostToConnectionsResponse,
+    DeleteConnectionRequest, DeleteConnectionResponse, GetConnectionRequest, GetConnectionResponse,
+    ListConnectionsRequest, ListConnectionsResponse, PostToConnectionRequest,
+    PostToConnectionResponse, PostToConnectionsRequest, PostToConnectionsResponse,
 };
 use posthorn_telemetry::TraceSpan;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::limits::call_memory::CallMemoryCharge;
 use posthorn_types::message::idempotency::IdempotencyKey;
-use posthorn_types::message::outcome::{ConnectionDetails, DeliverError, Outcome};
+use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::post::{Post, PostBody};
 use posthorn_types::message::websocket::{Message, MessageKind, compact};
 use posthorn_types::queues::outbox::Progress;
@@ -53,10 +52,9 @@ use crate::checks::posts::grpc::{
 use crate::checks::posts::named_connection;
 use crate::checks::posts::record::{PostOrigin, PostRecord};
 use crate::services::grpc_service::grpc_service;
-use crate::services::{ended_connections, listing};
 
 /// The most payload bytes that one stream may have in flight. It is a quarter of what all posts
-/// together may have in flight to one other node or linked cluster.
+/// together may have in flight to one destination.
 const IN_FLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// How many posts a stream handles before it checks whether its turn is over. Posts of one turn
@@ -182,70 +180,6 @@ impl ConnectionApi {
             post_timeout: self.post_timeout,
             headers,
         })
-    }
-
-    async fn get_connection(
-        &self,
-        request: Request<GetConnectionRequest>,
-    ) -> Result<Response<GetConnectionResponse>, Status> {
-        let deadline = self.deadline(&request);
-        let scope = authorize(&request, Verb::Get)?;
-        let id = parse_connection_id(&request.get_ref().connection_id).map_err(ApiError::from)?;
-
-        let found = self.engine.calls.get(id, scope, deadline).await.map_err(ApiError::from)?;
-        let FoundConnection { info, details, owner } = found;
-        let ConnectionDetails {
-            last_active_at_ms, user_id, groups, session, behind, roles, ..
-        } = *details;
-
-        let is_operator = authenticated_caller(&request)?.may(
-            Verb::Operate,
-            &info.endpoint.api_id,
-            &info.endpoint.stage,
-        );
-        // Only operators may see the claims of the client's token.
-        let claims = match &info.authorized {
-            Some(authorized) if is_operator => authorized.claims_json(),
-            _ => None,
-        };
-        let connection = Connection {
-            connection_id: id.to_string(),
-            api_id: info.endpoint.api_id.to_string(),
-            stage: info.endpoint.stage.to_string(),
-            connected_at_ms: info.connected_at_ms.cast_signed(),
-            last_active_at_ms: last_active_at_ms.cast_signed(),
-            source_ip: info.source_ip.to_string(),
-            user_agent: info.user_agent.as_deref().unwrap_or_default().to_owned(),
-            node_id: owner.node.0,
-            user_id,
-            groups,
-            session: session.map(encode_session),
-            roles,
-            claims_json: claims.unwrap_or_default(),
-            behind_ms: behind.map(|time| time.as_millis() as u64),
-            has_ended: None,
-        };
-        Ok(Response::new(GetConnectionResponse { connection: Some(connection) }))
-    }
-
-    async fn list_connections(
-        &self,
-        request: Request<ListConnectionsRequest>,
-    ) -> Result<Response<ListConnectionsResponse>, Status> {
-        let deadline = self.deadline(&request);
-        let scope = authorize(&request, Verb::List)?;
-        let caller = authenticated_caller(&request)?;
-        let marks_ended = request.get_ref().mark_ended;
-        let (query, next_page) =
-            listing::parse(request.into_inner(), &self.engine, &caller, scope.clone())?;
-        listing::check_stage(&self.engine, &query, deadline).await?;
-        let page = self.engine.calls.list(query, deadline).await.map_err(ApiError::from)?;
-        let mut response = next_page.to_response(&page, self.engine.cells.others());
-        if marks_ended {
-            ended_connections::mark(&self.engine, &mut response.connections, &scope, deadline)
-                .await;
-        }
-        Ok(Response::new(response))
     }
 
     async fn delete_connection(

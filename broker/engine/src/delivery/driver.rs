@@ -1,13 +1,8 @@
 //! Implements the trait [`Host`], through which the core's `Delivery` uses this node's clock, Raft
-//! log, network and tasks. It makes no decisions. It also turns the core's events into metrics and
-//! logs.
+//! log, network and tasks. It makes no decisions.
 //!
-//! Requests to other nodes travel over the *fabric*, which is QUIC. They are addressed to a *run*:
-//! one lifetime of a node in the cluster. Requests in the same *lane* arrive in order.
-//!
-//! The *directory* is the list of all connections, of which each node reads its own *replica*. A
-//! connection may have a *copy* at another node, its *standby*, which takes it over if its node
-//! fails. A *post* is a command that carries a message.
+//! Requests to other nodes travel over the *fabric*, which is QUIC. They are addressed to a
+//! [`NodeRun`]. Requests in the same *lane* arrive in order.
 
 use std::collections::BTreeMap;
 use std::panic::Location;
@@ -42,10 +37,9 @@ use posthorn_types::message::topic::Topic;
 use posthorn_types::probe::{Probe, Section};
 use prost::Message as _;
 use tokio::sync::mpsc;
-use tracing::{info, warn};
 
 use crate::delivery::wire::{answers, records};
-use crate::delivery::{trace, wire};
+use crate::delivery::{events, trace, wire};
 use crate::services::{CurrentStages, Services};
 use crate::sessions::Attachment;
 use crate::sessions::tail::{MessagePreview, TailEventKind};
@@ -335,14 +329,6 @@ impl Host for Driver {
         });
     }
 
-    fn history(&self, topic: &Topic) -> Option<HistoryRule> {
-        self.stages.load().named(&topic.api, &topic.stage)?.topics.history(&topic.audience)
-    }
-
-    fn history_shares(&self) -> BTreeMap<Arc<str>, u64> {
-        self.stages.load().history_shares.clone()
-    }
-
     fn wake(&self, handle: &Handle<Driver>) {
         handle.attachment.waker.wake();
     }
@@ -350,23 +336,6 @@ impl Host for Driver {
     fn publish_delay(&self, fullness: f64) -> Duration {
         let fullness = if self.load.is_short_of_memory() { 1.0 } else { fullness };
         self.load.delay() + FULL_DELAY.mul_f64(fullness * fullness)
-    }
-
-    fn attach_copy(&self, info: &ConnectionInfo) -> Option<Attachment> {
-        let stages = self.stages.load();
-        let stage = stages.of(info)?;
-        // A draining node takes no new copies.
-        if self.draining.phase().is_some() {
-            return None;
-        }
-        // Only reliable clients, which can resume their connection, have copies.
-        let is_reliable = true;
-        Some(Attachment::new(stage.metrics.clone(), is_reliable))
-    }
-
-    fn on_taken_over(&self, handle: Arc<Handle<Self>>) {
-        // The receiver lives as long as the node.
-        let _ = self.taken_over.send(handle);
     }
 
     fn on_group(&self, handle: &Arc<Handle<Self>>, group: &str, has_joined: bool) {
@@ -410,42 +379,39 @@ impl Host for Driver {
         trace::begin_publishing(request)
     }
 
+    fn on_event(&self, event: DeliveryEvent) {
+        events::record(&self.metrics, event);
+    }
+
+    // ---- only for histories and standbys ----
+
+    fn history(&self, topic: &Topic) -> Option<HistoryRule> {
+        self.stages.load().named(&topic.api, &topic.stage)?.topics.history(&topic.audience)
+    }
+
+    fn history_shares(&self) -> BTreeMap<Arc<str>, u64> {
+        self.stages.load().history_shares.clone()
+    }
+
     fn on_history_bytes(&self, api: &str, bytes: u64) {
         api_history_bytes(api).set(bytes as f64);
     }
 
-    fn on_event(&self, event: DeliveryEvent) {
-        match event {
-            DeliveryEvent::Protected(true) => self.metrics.edge.protected.increment(1),
-            DeliveryEvent::Protected(false) => self.metrics.edge.protected.decrement(1),
-            DeliveryEvent::Unprotected(count) => self.metrics.edge.unprotected.set(count as f64),
-            DeliveryEvent::Copies(count) => self.metrics.edge.copies.set(count as f64),
-            DeliveryEvent::Histories { count, bytes, unprotected } => {
-                self.metrics.publishes.histories.set(count as f64);
-                self.metrics.publishes.history_bytes.set(bytes as f64);
-                self.metrics.publishes.histories_unprotected.set(unprotected as f64);
-            }
-            DeliveryEvent::KeyBytes(bytes) => self.metrics.publishes.key_bytes.set(bytes as f64),
-            DeliveryEvent::KeysDropped(kind, keys) => {
-                self.metrics.publishes.keys_dropped.at(kind.into()).increment(keys);
-            }
-            DeliveryEvent::ForeignRules(rules) => {
-                self.metrics.publishes.history_rules_foreign.set(rules as f64);
-                if rules > 0 {
-                    warn!(rules, "using rules for histories that only other nodes define");
-                }
-            }
-            DeliveryEvent::Trimmed => self.metrics.publishes.history_trims.increment(1),
-            DeliveryEvent::Missed(gap) => {
-                self.metrics.publishes.history_gaps.at(gap.into()).increment(1);
-            }
-            DeliveryEvent::CopiesLost { standby, connections, reason } => {
-                warn!(connections, %standby, reason, "connections have lost their standby");
-            }
-            DeliveryEvent::Orphans(run, connections) => {
-                info!(connections, %run, "taking over connections of dead runs");
-            }
+    fn attach_copy(&self, info: &ConnectionInfo) -> Option<Attachment> {
+        let stages = self.stages.load();
+        let stage = stages.of(info)?;
+        // A draining node takes no new copies.
+        if self.draining.phase().is_some() {
+            return None;
         }
+        // Only reliable clients, which can resume their connection, have copies.
+        let is_reliable = true;
+        Some(Attachment::new(stage.metrics.clone(), is_reliable))
+    }
+
+    fn on_taken_over(&self, handle: Arc<Handle<Self>>) {
+        // The receiver lives as long as the node.
+        let _ = self.taken_over.send(handle);
     }
 }
 

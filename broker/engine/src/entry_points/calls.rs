@@ -1,22 +1,19 @@
-//! The calls of backends and operators for single connections. A connection's *owner*, the node
-//! that holds it, may be any node of any *cell* (one of several linked clusters).
+//! The calls of backends and operators for single connections, at whichever node.
 //!
 //! All commands take the same path. Each step adds one thing, and a caller enters at the first step
 //! that it needs:
 //!
-//! 1. `call` waits for space in the send window, and repeats the command if [`Retry`] says so.
+//! 1. `call` waits for space in the send window (`post_windows`), and repeats the command if
+//!    [`Retry`] says so.
 //! 2. `attempt` ends the wait at the deadline, and releases the space. `attempt_then` does the same
 //!    for callers that must not wait, such as streams.
-//! 3. `send` passes the command to this cell's delivery, or to the link to another cell.
-//!
-//! A *post* is a backend's message for one connection. The *send window* limits the posts that are
-//! in flight to one node or cell: see `post_windows`. A call's *scope* has the APIs and stages that
-//! its caller may reach.
+//! 3. `send` passes the command to the [`Router`], and so to the core's delivery.
+
+pub(super) mod queries;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use posthorn_api_gateway::address::Target;
 use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason};
 use posthorn_auth::scope::Scope;
 use posthorn_auth::throttle::{Sender, Throttled};
@@ -24,48 +21,30 @@ use posthorn_authorization::callers::Caller;
 use posthorn_authorization::throttles::sender_id;
 use posthorn_base::clock::epoch_ms;
 use posthorn_base::count_limit::{CountLimit, CountPermit};
-use posthorn_cluster::directory::placement::{self, Located};
-use posthorn_cluster::listing::ConnectionPage;
-use posthorn_config::node::EdgeSettings;
 use posthorn_consensus::Consensus;
+use posthorn_delivery::Retry;
 use posthorn_delivery::host::Responder;
-use posthorn_delivery::{Location, Retry};
-use posthorn_stages::Stage;
 use posthorn_telemetry::{Metrics, Posted};
 use posthorn_types::close::CloseFrame;
-use posthorn_types::connection_info::ConnectionInfo;
-use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::ids::ConnectionId;
 use posthorn_types::limits::call_memory::CallMemory;
 use posthorn_types::message::command::{
     Command, ConnectionChange, ConnectionRequest, PermissionCommand,
 };
-use posthorn_types::message::outcome::{
-    CommandOutcome, CommandResult, ConnectionDetails, DeliverError, Outcome,
-};
+use posthorn_types::message::outcome::{CommandOutcome, CommandResult, DeliverError, Outcome};
 use posthorn_types::message::post::Post;
 use posthorn_types::queues::outbox::Progress;
 use tokio::sync::{Semaphore, oneshot};
+use tracing::debug;
 
-use crate::cells::{Cells, RemoteConnection};
 use crate::delivery::driver::outcome_label;
-use crate::delivery::listing::{ListingRequest, Listings};
-use crate::delivery::{Delivery, await_callback};
+use crate::delivery::listing::Listings;
 use crate::entry_points::post_windows::{
-    PostDestination, PostWindows, WindowPermit, WindowRequest, wait_for_demand,
+    PostWindows, WindowPermit, WindowRequest, wait_for_demand,
 };
+use crate::entry_points::router::{Router, WINDOW_FULL};
 use crate::services::{CurrentStages, Services};
-use crate::sessions::tail::{TAILS_MAX, Tail, TailRejection};
-
-/// The cause that operators see when a post finds no space in its send window.
-const WINDOW_FULL: &str = "too many posts of backends are waiting for one node or cell";
-
-/// The description of a connection that [`Calls::get`] has found.
-#[derive(Debug, Clone)]
-pub struct FoundConnection {
-    pub info: Arc<ConnectionInfo>,
-    pub details: Box<ConnectionDetails>,
-    pub owner: NodeRun,
-}
+use crate::sessions::tail::TAILS_MAX;
 
 /// A post was not sent, because its send window stayed full. It is already among the node's
 /// failures.
@@ -78,16 +57,12 @@ impl From<WindowFull> for DeliverError {
     }
 }
 
-/// Posts to connections, and reads, lists and closes them.
+/// Posts to connections, and reads, lists and closes them. The reading calls are in `queries`.
 pub struct Calls {
     consensus: Consensus,
     stages: CurrentStages,
     metrics: Arc<Metrics>,
-    delivery: Arc<Delivery>,
-    cells: Arc<Cells>,
-    /// Whether commands for a moving connection are retried. With `edge.balance`, moves are
-    /// routine, so backends should not notice them.
-    awaits_moves: bool,
+    router: Router,
     /// The memory that the calls of backends take.
     pub memory: Arc<CallMemory>,
     /// The open streams in which backends send requests.
@@ -113,20 +88,12 @@ impl Drop for CountedPost<'_> {
 }
 
 impl Calls {
-    pub(super) fn new(
-        services: &Services,
-        delivery: &Arc<Delivery>,
-        cells: &Arc<Cells>,
-        edge: &EdgeSettings,
-        streams_max: u64,
-    ) -> Calls {
+    pub(super) fn new(services: &Services, router: Router, streams_max: u64) -> Calls {
         Calls {
             consensus: services.consensus.clone(),
             stages: services.stages.clone(),
             metrics: services.metrics.clone(),
-            delivery: delivery.clone(),
-            cells: cells.clone(),
-            awaits_moves: edge.balance.is_some(),
+            router,
             memory: Arc::default(),
             streams: CountLimit::default(),
             streams_max,
@@ -203,7 +170,12 @@ impl Calls {
         respond: impl FnOnce(Outcome) + Send + 'static,
     ) {
         let permit = match self.window_request(id, &scope, &post) {
-            Some(space) => Some(space.acquire().await),
+            Some(space) => {
+                if space.must_wait() {
+                    debug!(connection = %id, reason = "the send window is full", "a post waits");
+                }
+                Some(space.acquire().await)
+            }
             None => None,
         };
         let request = ConnectionRequest { connection: id, command: Command::Post(post) };
@@ -213,81 +185,6 @@ impl Calls {
             respond(outcome.map(|_| ()));
         };
         self.attempt_then(request, scope, Instant::now() + timeout, permit, responder);
-    }
-
-    /// Returns the description of a connection, from its owner.
-    pub async fn get(
-        &self,
-        id: ConnectionId,
-        scope: Scope,
-        deadline: Instant,
-    ) -> Result<FoundConnection, DeliverError> {
-        if let Some(remote) = self.cells.remote(id) {
-            return get_remote(remote, scope, deadline).await;
-        }
-        let outcome = self
-            .call(ConnectionRequest { connection: id, command: Command::Get }, scope, deadline)
-            .await??;
-        let located = self.consensus.replica().read(|directory| placement::locate(directory, id));
-        match (outcome, located) {
-            (CommandResult::Found { info, details }, Located::At(owner)) => {
-                Ok(FoundConnection { info, details, owner })
-            }
-            (CommandResult::Found { info, details }, _) => {
-                // The connection belongs to this node. Its entry has not reached the local replica
-                // yet.
-                let handle = self.delivery.registry.get(id).ok_or(DeliverError::Gone)?;
-                Ok(FoundConnection { info, details, owner: handle.owner })
-            }
-            (CommandResult::Done | CommandResult::Repeated | CommandResult::LacksPermission, _) => {
-                Err(DeliverError::Unknown)
-            }
-        }
-    }
-
-    /// Whether this node knows the connection, and the scope does not cover it.
-    pub fn is_outside(&self, id: ConnectionId, scope: &Scope) -> bool {
-        matches!(self.delivery.posts.find(id, scope), Location::Foreign)
-    }
-
-    /// Whether a connection of this cell is open, as far as this node knows. A connection of
-    /// another node seems open until its `$disconnect` has been handled.
-    pub fn is_open(&self, id: ConnectionId) -> bool {
-        match self.delivery.posts.find(id, &Scope::everyone()) {
-            Location::Here(handle) => !handle.is_over(),
-            Location::At { .. } | Location::Moving { .. } => true,
-            Location::Foreign | Location::Nowhere => false,
-        }
-    }
-
-    /// Returns the stage of a connection, if this node knows the connection and serves its stage.
-    /// It runs for each post, so it allocates nothing.
-    pub fn served_stage_of(&self, id: ConnectionId) -> Option<Arc<Stage>> {
-        let stages = self.stages.load();
-        if let Some(handle) = self.delivery.registry.get(id) {
-            return stages.of(&handle.info).cloned();
-        }
-        self.consensus.replica().read(|directory| {
-            let (api, stage) = ConnectionInfo::peek_stage(directory.entry(id)?.common)?;
-            stages.named(api, stage).cloned()
-        })
-    }
-
-    /// Returns what is known about a connection, if this node's replica of the cluster's directory
-    /// has it already.
-    pub fn info_of(&self, id: ConnectionId) -> Option<ConnectionInfo> {
-        let context =
-            self.consensus.replica().read(|directory| Some(directory.entry(id)?.context()))?;
-        ConnectionInfo::decode(id, &context).ok()
-    }
-
-    /// Returns the API and stage of a connection, if this node's replica of the cluster's directory
-    /// has it already.
-    pub fn stage_of(&self, id: ConnectionId) -> Option<Target> {
-        let context =
-            self.consensus.replica().read(|directory| Some(directory.entry(id)?.context()))?;
-        let (api, stage) = ConnectionInfo::peek_stage(&context)?;
-        Some(Target { api: api.into(), stage: stage.into() })
     }
 
     /// Closes a connection with `frame`, and waits for the outcome.
@@ -327,9 +224,7 @@ impl Calls {
         scope: Scope,
         deadline: Instant,
     ) -> Result<CommandOutcome, WindowFull> {
-        // A connection of another cell may move too, because that cell may have `edge.balance`.
-        let may_retry = self.awaits_moves || self.cells.remote(request.connection).is_some();
-        if !may_retry {
+        if !self.router.may_retry(request.connection) {
             let permit = self.acquire_permit(&request, &scope, deadline).await?;
             return Ok(self.attempt(request, scope, deadline, permit).await);
         }
@@ -342,11 +237,12 @@ impl Calls {
                 outcome => return Ok(outcome),
             };
             let Some(pause) = retry.next_pause(Instant::now()) else { return Ok(Err(error)) };
+            debug!(connection = %request.connection, reason = %error, "repeating a command");
             tokio::time::sleep(pause).await;
         }
     }
 
-    /// Reserves space for a post in the send window of the node or cell that has its connection.
+    /// Reserves space for a post in the send window of its destination.
     ///
     /// Returns `None` if the request needs no space, because it is not a post or its client is
     /// connected to this node. Fails if the window stays full.
@@ -357,7 +253,8 @@ impl Calls {
         deadline: Instant,
     ) -> Result<Option<WindowPermit>, WindowFull> {
         let Some(post) = request.command.post() else { return Ok(None) };
-        let Some(space) = self.window_request(request.connection, scope, post) else {
+        let connection = request.connection;
+        let Some(space) = self.window_request(connection, scope, post) else {
             return Ok(None);
         };
 
@@ -365,8 +262,9 @@ impl Calls {
             return Ok(Some(permit));
         }
         if self.memory.is_short() {
-            return Err(self.on_window_full());
+            return Err(self.on_window_full(connection, "the window is full, and memory is short"));
         }
+        debug!(%connection, reason = "the send window is full", "a post waits");
 
         // Wait for only half of the remaining time. The caller then still learns that nothing was
         // sent, and a post that is sent has time for its response.
@@ -374,11 +272,12 @@ impl Calls {
         // Boxed, so that the futures of other posts stay small.
         match Box::pin(tokio::time::timeout(wait_max, space.acquire())).await {
             Ok(permit) => Ok(Some(permit)),
-            Err(_) => Err(self.on_window_full()),
+            Err(_) => Err(self.on_window_full(connection, "the send window has stayed full")),
         }
     }
 
-    fn on_window_full(&self) -> WindowFull {
+    fn on_window_full(&self, connection: ConnectionId, reason: &str) -> WindowFull {
+        debug!(%connection, reason, "rejecting a post");
         self.on_busy(WINDOW_FULL);
         WindowFull
     }
@@ -392,17 +291,7 @@ impl Calls {
         scope: &Scope,
         post: &Post,
     ) -> Option<WindowRequest> {
-        let destination = match self.cells.remote(id) {
-            Some(remote) => PostDestination::Cell(remote.cell()),
-            None => match self.delivery.posts.find(id, scope) {
-                Location::Here(_) => return None,
-                Location::At { owner, .. } | Location::Moving { owner, .. } => {
-                    PostDestination::Node(owner.node)
-                }
-                Location::Foreign | Location::Nowhere => PostDestination::Unknown,
-            },
-        };
-        Some(self.windows.request(destination, post))
+        Some(self.windows.request(self.router.destination(id, scope)?, post))
     }
 
     /// Sends a command once, and calls `respond` with the outcome, even if the client never reads
@@ -441,7 +330,7 @@ impl Calls {
         mut permit: Option<WindowPermit>,
     ) -> impl Future<Output = CommandOutcome> + Send + use<> {
         let connection = request.connection;
-        let delivery = self.delivery.clone();
+        let delivery = self.router.delivery.clone();
 
         // Usually the permit is held until the outcome is known. But a post that waits for a slow
         // client would hold it too long, so that permit may be released early.
@@ -493,20 +382,19 @@ impl Calls {
         scope: Scope,
         deadline: Instant,
     ) -> impl Future<Output: Send> + Send + use<> {
-        let delivery = self.delivery.clone();
-        let cells = self.cells.clone();
+        let router = self.router.clone();
         tokio::time::timeout_at(deadline.into(), async move {
             wait_for_demand(&permit).await;
             let request = ConnectionRequest { connection, command: Command::Get };
             let (sender, responded) = oneshot::channel::<()>();
-            send(&delivery, &cells, request, scope, deadline, Box::new(|_| drop(sender)));
+            router.send(request, scope, deadline, Box::new(|_| drop(sender)));
             let _ = responded.await;
             drop(permit);
         })
     }
 
-    /// Passes a command to this cell's delivery or to another cell, and calls `responder` with the
-    /// outcome. Commands for one connection arrive in the order of the calls.
+    /// Sends a command, and calls `responder` with the outcome. Commands for one connection arrive
+    /// in the order of the calls.
     ///
     /// The command is not counted as a post. If it waits for its client, `responder` may be called
     /// after the deadline.
@@ -517,41 +405,7 @@ impl Calls {
         deadline: Instant,
         responder: Responder,
     ) {
-        send(&self.delivery, &self.cells, request, scope, deadline, responder);
-    }
-
-    /// Lists connections, including those whose `$connect` call is in progress.
-    pub async fn list(
-        &self,
-        wanted: ListingRequest,
-        deadline: Instant,
-    ) -> Result<ConnectionPage, DeliverError> {
-        self.listings.page(wanted, deadline).await
-    }
-
-    /// Starts to observe a connection of this node.
-    pub fn tail(&self, id: ConnectionId, with_payloads: bool) -> Result<Arc<Tail>, TailRejection> {
-        let permit = self.tail_permits.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| TailRejection::TooMany)?;
-        let handle = self.delivery.registry.get(id).ok_or(TailRejection::Gone)?;
-        handle.attachment.tails.attach(with_payloads, permit)
-    }
-}
-
-/// Implements [`Calls::send`], also for futures that cannot borrow the `Calls`.
-fn send(
-    delivery: &Delivery,
-    cells: &Cells,
-    request: ConnectionRequest,
-    scope: Scope,
-    deadline: Instant,
-    responder: Responder,
-) {
-    match cells.remote(request.connection) {
-        None => delivery.posts.send(request, scope, deadline, responder),
-        Some(remote) => {
-            remote.send(request.command, scope, deadline, |outcome, _| responder(outcome));
-        }
+        self.router.send(request, scope, deadline, responder);
     }
 }
 
@@ -559,23 +413,4 @@ fn send(
 /// after the client has read or answered the message, which may never happen.
 pub(super) fn waits_for_client(request: &ConnectionRequest) -> bool {
     request.command.post().is_some_and(|post| post.progress != Progress::Accepted)
-}
-
-/// Returns the description of a connection of another cell.
-async fn get_remote(
-    remote: RemoteConnection<'_>,
-    scope: Scope,
-    deadline: Instant,
-) -> Result<FoundConnection, DeliverError> {
-    let found = await_callback(|then| {
-        remote.send(Command::Get, scope, deadline, |outcome, owner| {
-            then(outcome.and_then(|result| match (result, owner) {
-                (CommandResult::Found { info, details }, Some(owner)) => {
-                    Ok(FoundConnection { info, details, owner })
-                }
-                _ => Err(DeliverError::Unknown),
-            }));
-        });
-    });
-    found.await.unwrap_or(Err(DeliverError::Unknown))
 }

@@ -4,10 +4,9 @@
 //! limited capacity. A request takes capacity until it has a response, even after its caller has
 //! given up.
 //!
-//! Some *posts* (messages from a backend to one connection) get their response only when the client
-//! has read or answered them. If the client has stalled, that takes until it is closed. Such
-//! *awaited* posts could fill the lanes, and block the posts to other clients. So their number is
-//! limited.
+//! Some posts get their response only when the client has read or answered them. If the client has
+//! stalled, that takes until it is closed. Such *awaited* posts could fill the lanes, and block the
+//! posts to other clients. So their number is limited.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +19,7 @@ use posthorn_types::ids::NodeId;
 use posthorn_types::message::outcome::{CommandResult, DeliverError, Outcome};
 use prost::Message as _;
 use tokio::sync::mpsc;
+use tracing::debug;
 
 use crate::delivery::Delivery;
 use crate::delivery::wire::answers::{encode_reached, encode_response, malformed_response};
@@ -59,6 +59,7 @@ impl AwaitedPosts {
     fn keep(&mut self, peer: NodeId, reply: Reply) -> u64 {
         let replies = self.by_peer.entry(peer).or_default();
         if replies.len() >= AWAITED_MAX {
+            debug!(%peer, reason = "too many posts wait for clients", "giving up the oldest post");
             replies.pop_first();
         }
         self.last_number += 1;
@@ -73,7 +74,7 @@ impl AwaitedPosts {
 
 impl PostService for PeerService {
     fn on_frame(&self, from: &PeerIdentity, frame: Bytes, reply: Reply) {
-        let Ok((run, request)) = decode_request(frame) else {
+        let Some((run, request)) = decode_request(frame) else {
             reply.send(malformed_response());
             return;
         };

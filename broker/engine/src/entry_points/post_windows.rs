@@ -1,5 +1,5 @@
-//! Limits the *posts* (messages from a backend to one connection) that are in flight to each other
-//! node or *cell* (linked cluster). Further posts then wait, instead of finding a queue full.
+//! Limits the posts that are in flight to each destination, such as another node. Further posts
+//! then wait, instead of finding a queue full.
 //!
 //! Each destination has a *window*: a number of bytes, of which a post acquires its share as a
 //! permit. Posts wait in order of arrival, and a slow destination delays no other.
@@ -13,35 +13,25 @@
 //!   `core/types/limits/receive_window`, and `api/listeners/http2` runs them.
 //! * The memory for calls counts requests that were read, and unread responses. It is in
 //!   `core/types/limits/call_memory`, and `api/checks/bodies/call_charge` charges it.
-//! * The window of a destination, in this module, counts the posts to one node or cell until they
-//!   have a response.
+//! * The window of a destination, in this module, counts its posts until they have a response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use posthorn_types::ids::{CellId, NodeId};
 use posthorn_types::message::post::Post;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The size of each window. It is a quarter of what the channels to a node or cell can hold,
+use crate::entry_points::router::PostDestination;
+
+/// The size of each window. It is a quarter of what the channels to a destination can hold,
 /// because publishes need the rest.
 const WINDOW_BYTES: usize = 16 * 1024 * 1024;
 /// The memory of a post beside its payload. It also limits the number of posts in a window.
 const POST_BYTES: usize = 1024;
 /// How often a post that waits for its client checks whether its window is filling up.
 const DEMAND_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Where a post goes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum PostDestination {
-    Node(NodeId),
-    Cell(CellId),
-    /// The connection's node is not known, so the post waits in a queue until this node's replica
-    /// of the list of connections has caught up.
-    Unknown,
-}
 
 /// The window of each destination.
 #[derive(Default)]
@@ -61,11 +51,10 @@ impl PostWindows {
     /// Returns what a post needs from the window of its destination. Creates the window if there is
     /// none.
     pub(super) fn request(&self, destination: PostDestination, post: &Post) -> WindowRequest {
-        let overhead = match destination {
-            PostDestination::Node(_) | PostDestination::Cell(_) => POST_BYTES,
-            // The queue for such posts holds only a quarter as many, so each counts four times.
-            PostDestination::Unknown => 4 * POST_BYTES,
-        };
+        // The queue for unknown connections holds only a quarter as many posts, so each counts four
+        // times.
+        let overhead =
+            if destination == PostDestination::Unknown { 4 * POST_BYTES } else { POST_BYTES };
         let mut windows = self.0.lock();
         let window = windows.entry(destination);
         WindowRequest {
@@ -76,6 +65,10 @@ impl PostWindows {
 }
 
 impl WindowRequest {
+    pub(super) fn must_wait(&self) -> bool {
+        self.window.available_permits() < self.bytes as usize
+    }
+
     pub(super) fn try_acquire(&self) -> Option<WindowPermit> {
         self.window.clone().try_acquire_many_owned(self.bytes).ok()
     }
