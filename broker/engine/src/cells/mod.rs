@@ -9,8 +9,8 @@
 //! `chat/prod`).
 //!
 //! The operator marks a cell that no longer exists as *retired*. A cell is *absent* once no call
-//! has succeeded there for a few seconds (see `core/delivery/cells/calls/liveness`). Most publishes then
-//! skip it.
+//! has succeeded there for a few seconds (see `core/delivery/cells/calls/liveness`). Most publishes
+//! then skip it.
 //!
 //! Invariants:
 //!
@@ -24,7 +24,8 @@
 //!
 //! * Decisions: `core/cluster/cell_link`. The other end of a link: `api/services/cells`.
 //! * Groups and users: `core/delivery/cells/forwarding`, `core/delivery/cells/calls`.
-//! * Histories: `core/delivery/histories/partitions/origins`, `core/delivery/histories/client/catch_up`.
+//! * Histories: `core/delivery/histories/partitions/origins`,
+//!   `core/delivery/histories/client/catch_up`.
 
 mod all;
 mod dial;

@@ -4,8 +4,9 @@
 //! node's replica of the cluster's directory is up to date, and goes to any nodes that have
 //! appeared. During that wait, the publish has an open *barrier*.
 //!
-//! Another node asks for a [flush](crate::resuming::standby::flush) when it must be sure that all earlier
-//! publishes have reached it. So a flush waits for the barriers that are open when it arrives.
+//! Another node asks for a [flush](crate::resuming::standby::flush) when it must be sure that all
+//! earlier publishes have reached it. So a flush waits for the barriers that are open when it
+//! arrives.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -5,9 +5,9 @@
 //! seems to have failed, but its requests may still be on their way.
 //!
 //! That matters for a member that moves to another node. Before it may move, its owner waits for
-//! all publishes in flight, which is called a [flush](crate::resuming::standby::flush). A flush does not wait
-//! for an evicted run. So the member may have moved to a node that never gets that run's publish,
-//! and the publish must not count as complete.
+//! all publishes in flight, which is called a [flush](crate::resuming::standby::flush). A flush
+//! does not wait for an evicted run. So the member may have moved to a node that never gets that
+//! run's publish, and the publish must not count as complete.
 //!
 //! One of two nodes notices this. The member's former owner knows of the eviction, and marks its
 //! response. If the publisher stops waiting for that response, the publisher knows of the eviction

@@ -6,9 +6,9 @@
 //! publish. Nobody has missed the message, so the publish waits for the end of the run, and
 //! succeeds.
 //!
-//! There is one exception. A run asks for a [flush](crate::resuming::standby::flush) before it gives a
-//! connection a new standby. If it has done so since the publish was sent, the new standby may lack
-//! the message, and the outcome is unknown.
+//! There is one exception. A run asks for a [flush](crate::resuming::standby::flush) before it
+//! gives a connection a new standby. If it has done so since the publish was sent, the new standby
+//! may lack the message, and the outcome is unknown.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -7,7 +7,8 @@
 //!
 //! So before the publish succeeds, the publisher notifies the owner, and the member *passes over*
 //! the message: it records that it must never get it. If the owner does not respond before the
-//! deadline, the publish is [stranded](crate::resuming::standby::stranded), and counts the owner as unknown.
+//! deadline, the publish is [stranded](crate::resuming::standby::stranded), and counts the owner as
+//! unknown.
 
 use std::sync::Arc;
 use std::time::Instant;
