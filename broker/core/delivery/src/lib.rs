@@ -5,11 +5,11 @@
 //! same code as a node. An operation that must wait takes a callback, usually named `then` (see
 //! [`host::Then`]).
 //!
-//! A *run* is one lifetime of a node in the cluster, from its join until it leaves or is evicted. A
-//! *topic* is the target of a publish: a group, a user or a whole stage (one instance of an API,
-//! such as `chat/prod`). A topic may have a *history*, which stores its recent messages. A
-//! *standby* is a node that has a *copy* of another node's connection or history, and can take it
-//! over. A *cell* is one of several linked clusters. A *session* is the state of one connection.
+//! A node acts as a [`NodeRun`]. A *topic* is the target of a publish: a group, a user or a whole
+//! stage (one instance of an API, such as `chat/prod`). A topic may have a *history*, which stores
+//! its recent messages. A *standby* is a node that has a *copy* of another node's connection or
+//! history, and can take it over. A *cell* is one of several linked clusters. A *session* is the
+//! state of one connection.
 //!
 //! A component calls only those below it in this table, which a test checks.
 //!
@@ -36,16 +36,8 @@
 //!
 //! [`groups::admission`] and [`busiest`] are not components: the node drives them directly.
 //!
-//! No lock covers the whole node. Locks are taken in this order:
-//!
-//! 1. a topic's requests
-//! 2. a partition of histories
-//! 3. a topic's turn to publish
-//! 4. the copies
-//! 5. the members
-//! 6. a session
-//! 7. the log of broadcasts
-//! 8. the queue of records
+//! No lock covers the whole node. [`LockRank`](posthorn_types::sync::LockRank) has the order of
+//! locks, which debug builds check.
 //!
 //! Each request to another node is a `PeerRequest`, sent by `Host::send`. Each request to another
 //! cell is a `CellCall`, sent by `CellLinks::send`.
@@ -118,6 +110,7 @@ use crate::resuming::standby::fail_over::FailOver;
 use crate::resuming::standby::flush::Flushes;
 use crate::resuming::standby::gate::PublishGate;
 pub use crate::resuming::standby::leaving::LeavingStandby;
+use crate::resuming::standby::progress;
 use crate::resuming::standby::repairs::StandbyRepairs;
 use crate::resuming::standby::stranded::StrandedCleanup;
 pub use crate::resuming::standby::successors::Successors;
@@ -456,6 +449,9 @@ impl<H: Host> Delivery<H> {
             Rpc::Stranded(publishes) => {
                 self.copies.stranded.on_report(&publishes.all);
                 then(Verdict::Done.into());
+            }
+            Rpc::WaitFor(request) => {
+                progress::on_request(&self.copies, self.registry.clone(), &request, then);
             }
             Rpc::ListStranded(id) => then(self.copies.list_stranded(&id)),
             Rpc::Missed(publish) => {

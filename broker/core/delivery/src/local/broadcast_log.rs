@@ -28,7 +28,7 @@ use posthorn_session::messages::outgoing::{Encodings, Outgoing};
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::{Audience, Topic};
-use posthorn_types::sync::RwLock;
+use posthorn_types::sync::{LockRank, Ranked, RwLock};
 
 use crate::host::{Host, Responder};
 use crate::local::fan_out::is_recipient;
@@ -46,11 +46,10 @@ const BYTES_MAX: usize = 32 * 1024 * 1024;
 const ENTRY_BYTES: usize = 1024;
 
 /// The recent messages of all large topics, numbered in the order of their arrival.
-#[derive(Default)]
 pub(crate) struct BroadcastLog {
     /// The number of the last entry of any topic. Changed only while `state` is locked.
     last_number: AtomicU64,
-    state: RwLock<TopicLogs>,
+    state: Ranked<RwLock<TopicLogs>>,
 }
 
 #[derive(Default)]
@@ -84,6 +83,13 @@ pub(crate) struct Trim {
     log: Arc<BroadcastLog>,
     pub(crate) topic: Topic,
     last_to_forget: u64,
+}
+
+impl Default for BroadcastLog {
+    fn default() -> BroadcastLog {
+        let state = Ranked::new(LockRank::BroadcastLog, RwLock::default());
+        BroadcastLog { last_number: AtomicU64::new(0), state }
+    }
 }
 
 impl BroadcastLog {

@@ -7,8 +7,8 @@
 //! * The connection's *profile*, which lists its groups. Messages go to a snapshot of the members,
 //!   without a lock. A member may have left since the snapshot, which its profile shows.
 //! * The *directory*, the cluster's replicated state. While a topic has members here, the directory
-//!   names this *run* (one lifetime of this node) for it, so that publishes come here. A run also
-//!   *announces* a new topic to publishers directly.
+//!   names this [`NodeRun`] for it, so that publishes come here. A run also *announces* a new topic
+//!   to publishers directly.
 //! * The *watches*, which show a topic's members to other nodes. `Feeds` passes them the changes of
 //!   *visible* members, those that appear in lists of members.
 //! * The member's position in the topic's *history*, if the topic stores its messages. The member
@@ -30,7 +30,7 @@ use posthorn_types::message::member_view::{Member, MemberEvent};
 use posthorn_types::message::notice::Notice;
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
-use posthorn_types::sync::{Mutex, RwLock};
+use posthorn_types::sync::{LockRank, Mutex, Ranked, RwLock};
 
 use crate::histories::rules::HistoryRules;
 use crate::host::{DeliveryEvent, Host};
@@ -52,7 +52,7 @@ pub struct TopicMembers<H: Host> {
     pub(crate) feeds: Feeds,
     /// The publishes that have recently arrived, which a new member must skip.
     pub(crate) recent: RecentPublishes,
-    shards: [RwLock<Shard<H>>; SHARDS],
+    shards: [Ranked<RwLock<Shard<H>>>; SHARDS],
     /// For each shard, the indexes of the topics that are being listed. Lock the shard first.
     indexes: [Mutex<BTreeMap<Topic, IdIndex<H>>>; SHARDS],
     /// The topics that were not announced yet, each with the run and the change that add it to the
@@ -100,7 +100,7 @@ pub enum GroupStateError {
 
 impl<H: Host> TopicMembers<H> {
     pub(crate) fn new(host: &Arc<H>, rules: &Arc<HistoryRules<H>>) -> TopicMembers<H> {
-        let shards = std::array::from_fn(|_| RwLock::default());
+        let shards = std::array::from_fn(|_| Ranked::new(LockRank::Members, RwLock::default()));
         TopicMembers {
             host: host.clone(),
             rules: rules.clone(),
@@ -503,7 +503,7 @@ impl<H: Host> TopicMembers<H> {
         self.shards.iter().map(|shard| shard.read().len()).sum()
     }
 
-    fn shard(&self, topic: TopicId) -> &RwLock<Shard<H>> {
+    fn shard(&self, topic: TopicId) -> &Ranked<RwLock<Shard<H>>> {
         &self.shards[shard_index(topic)]
     }
 }

@@ -2,10 +2,9 @@
 //! stage (one instance of an API, such as `chat/prod`). The request is either a *publish*, which
 //! carries a message, or a command that counts, lists or changes the members.
 //!
-//! The members are spread over many nodes. The cluster's replicated *directory* lists the *runs*
-//! (lifetimes of a node in the cluster) that have members of each topic. But this node's *replica*
-//! of the directory may be behind, and waiting for it would delay every request. So a request is
-//! sent in two steps:
+//! The members are spread over many nodes. The cluster's replicated *directory* lists each
+//! [`NodeRun`] that has members of a topic. But this node's *replica* of the directory may be
+//! behind, and waiting for it would delay every request. So a request is sent in two steps:
 //!
 //! 1. It goes at once to the runs that the replica lists, once to each.
 //! 2. It stays pending until the replica is *synchronized*, which means that the replica has
@@ -68,7 +67,7 @@ use posthorn_types::message::outcome::{DeliverError, PostError, Reached};
 use posthorn_types::message::post::Stamping;
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::TopicId;
-use posthorn_types::sync::Mutex;
+use posthorn_types::sync::{LockRank, Mutex, Ranked};
 
 use crate::groups::interest::Interest;
 use crate::groups::publish::completion::Completion;
@@ -105,7 +104,7 @@ pub struct Publisher<H: Host> {
     pub(crate) lost_responses: Arc<LostResponses<H>>,
     /// The topics with pending requests. A request is numbered and sent under the lock of its
     /// topic.
-    topics: Mutex<BTreeMap<TopicId, Arc<Mutex<PendingBroadcasts>>>>,
+    topics: Mutex<BTreeMap<TopicId, Arc<TopicState>>>,
     /// The number of requests that wait for the synchronization.
     waiting: AtomicUsize,
     /// The number of the latest request. Requests are numbered from 1, across all topics.
@@ -114,6 +113,8 @@ pub struct Publisher<H: Host> {
     /// publishes without a quorum do not wait for them.
     silent: Mutex<BTreeSet<NodeId>>,
 }
+
+type TopicState = Ranked<Mutex<PendingBroadcasts>>;
 
 /// The requests for a topic that wait for the synchronization.
 struct PendingBroadcasts {
@@ -479,25 +480,22 @@ impl<H: Host> Publisher<H> {
     }
 
     /// Returns the pending requests of a topic, and whether this call has created that entry.
-    fn pending_for(&self, topic: TopicId) -> (Arc<Mutex<PendingBroadcasts>>, bool) {
+    fn pending_for(&self, topic: TopicId) -> (Arc<TopicState>, bool) {
         let mut topics = self.topics.lock();
         if let Some(pending) = topics.get(&topic) {
             return (pending.clone(), false);
         }
         let runs = self.interest.runs_with(topic);
         let requests = VecDeque::new();
-        let pending = Arc::new(Mutex::new(PendingBroadcasts { runs, requests, is_removed: false }));
+        let pending = Mutex::new(PendingBroadcasts { runs, requests, is_removed: false });
+        let pending = Arc::new(Ranked::new(LockRank::TopicRequests, pending));
         topics.insert(topic, pending.clone());
         (pending, true)
     }
 
     /// Synchronizes the replica, again and again, until no request for the topic is pending. Then
     /// removes the topic's entry.
-    fn synchronize_until_done(
-        self: &Arc<Self>,
-        topic: TopicId,
-        topic_state: Arc<Mutex<PendingBroadcasts>>,
-    ) {
+    fn synchronize_until_done(self: &Arc<Self>, topic: TopicId, topic_state: Arc<TopicState>) {
         // Publishes need no synchronization while this node has a publisher lease, so this loop
         // finishes them at once. It ends with the number of requests that a synchronization must
         // cover.
@@ -548,7 +546,7 @@ impl<H: Host> Publisher<H> {
     fn on_synchronized(
         self: &Arc<Self>,
         topic: TopicId,
-        topic_state: &Mutex<PendingBroadcasts>,
+        topic_state: &TopicState,
         covered: usize,
         synchronized: Synchronized,
     ) -> bool {

@@ -27,6 +27,7 @@ use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::Topic;
 use posthorn_types::queues::outbox::Progress;
+use posthorn_types::sync::{LockRank, Ranked};
 
 use crate::commands::Commands;
 use crate::groups::publish::evicted;
@@ -55,7 +56,7 @@ pub(crate) struct BroadcastReceiver<H: Host> {
     /// holds its lock from recording its key until its message is queued. Otherwise a retry could
     /// find the key and succeed before the first attempt is queued. The caller's next message could
     /// then overtake the first attempt.
-    key_locks: [ReentrantMutex<()>; 64],
+    key_locks: [Ranked<ReentrantMutex<()>>; 64],
 }
 
 /// A publish to a large topic, which waits for a round.
@@ -89,12 +90,14 @@ impl<H: Host> BroadcastReceiver<H> {
             copies: copies.clone(),
             commands: commands.clone(),
             gate: gate.clone(),
-            key_locks: std::array::from_fn(|_| ReentrantMutex::new(())),
+            key_locks: std::array::from_fn(|_| {
+                Ranked::new(LockRank::PublishTurn, ReentrantMutex::new(()))
+            }),
         })
     }
 
-    /// Handles a request from another node. The sender has addressed it to `run`, one lifetime of
-    /// this node.
+    /// Handles a request from another node. The sender has addressed it to the [`NodeRun`]
+    /// `run`.
     pub(crate) fn on_request(
         self: &Arc<Self>,
         run: NodeRun,
@@ -272,7 +275,7 @@ impl<H: Host> BroadcastReceiver<H> {
     }
 
     /// The lock that orders the topic's publishes with an idempotency key.
-    fn key_lock_for(&self, topic: &Topic) -> &ReentrantMutex<()> {
+    fn key_lock_for(&self, topic: &Topic) -> &Ranked<ReentrantMutex<()>> {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(topic);
         &self.key_locks[usize::from(hash.to_le_bytes()[0]) % self.key_locks.len()]
     }
@@ -404,7 +407,7 @@ mod tests {
         let shared = node.clone();
         // The first attempt has noted its key, and has not reached the member yet.
         node.host.before_next_fan_out(move || {
-            let is_held_back = shared.receiver.key_locks.iter().any(ReentrantMutex::is_locked);
+            let is_held_back = shared.receiver.key_locks.iter().any(Ranked::is_locked);
             let (finished, wait) = mpsc::channel();
             let caller = thread::spawn(move || {
                 publish_once(&shared, THIRD, 1, "first");

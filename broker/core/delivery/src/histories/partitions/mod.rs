@@ -49,6 +49,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use posthorn_cluster::directory::assignments::PartitionId;
 use posthorn_types::message::topic::Topic;
+use posthorn_types::sync::{LockRank, Ranked};
 
 use crate::groups::interest::Interest;
 use crate::groups::publish::Publisher;
@@ -80,7 +81,7 @@ pub struct Partitions<H: Host> {
     /// The moment from which the times in histories are counted. See `now_s`.
     started_at: Instant,
     /// All partitions, indexed by their ID.
-    partitions: Box<[Mutex<Partition>]>,
+    partitions: Box<[Ranked<Mutex<Partition>>]>,
     budgets: HistoryBudgets,
     /// The memory of empty histories. Each review counts it again.
     empty: Mutex<EmptyHistories>,
@@ -109,7 +110,9 @@ impl<H: Host> Partitions<H> {
             history: history.clone(),
             publisher: publisher.clone(),
             started_at: host.now(),
-            partitions: (0..=PartitionId::MAX).map(|_| Mutex::default()).collect(),
+            partitions: (0..=PartitionId::MAX)
+                .map(|_| Ranked::new(LockRank::Partition, Mutex::default()))
+                .collect(),
             budgets,
             empty: Mutex::default(),
             unused_max_s: settings.history_unused_max.as_secs() as u32,
@@ -185,7 +188,8 @@ impl<H: Host> Partitions<H> {
         let mut count = 0;
         // The number of histories that no standby has.
         let mut unprotected = 0;
-        for partition in self.partitions.iter().map(Mutex::lock) {
+        for partition in &self.partitions {
+            let partition = partition.lock();
             count += partition.store.len();
             if partition.is_alone() {
                 unprotected += partition.store.len();
@@ -240,7 +244,8 @@ impl<H: Host> Partitions<H> {
 
     /// Visits the size of each history that has messages, and whose primary is this node.
     pub(crate) fn for_each_size(&self, mut visit: impl FnMut(&Topic, HistorySize)) {
-        for mut partition in self.partitions.iter().map(Mutex::lock) {
+        for partition in &self.partitions {
+            let mut partition = partition.lock();
             if partition.role != PartitionRole::Primary {
                 continue;
             }
@@ -256,7 +261,7 @@ impl<H: Host> Partitions<H> {
     pub(crate) fn waiting(&self) -> usize {
         self.partitions
             .iter()
-            .map(Mutex::lock)
+            .map(Ranked::<Mutex<_>>::lock)
             .map(|partition| partition.held.len() + partition.overtakers.len())
             .sum()
     }
