@@ -59,7 +59,7 @@ impl BanRequest {
             Change::Lift(key) => (BanKey::from_message(key).ok()?, None),
             Change::Put(stored) => {
                 let (key, ban) = <(BanKey, Ban)>::from_message(stored).ok()?;
-                (key, Some((ban, decode_close(message.close?).ok()?)))
+                (key, Some((ban, decode_close(message.close?)?)))
             }
         };
         if key.api != stage.api || key.stage != stage.stage {

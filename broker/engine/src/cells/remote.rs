@@ -43,8 +43,8 @@ impl RemoteConnection<'_> {
     }
 
     /// Sends a command to the connection, and calls `respond` with the outcome. After
-    /// `Command::Get`, `respond` also gets the *run* (a node's lifetime in its cluster) that owns
-    /// the connection in the other cell.
+    /// `Command::Get`, `respond` also gets the [`NodeRun`] that owns the connection in the other
+    /// cell.
     pub fn send(
         self,
         command: Command,
@@ -60,7 +60,7 @@ impl RemoteConnection<'_> {
         let command = encode_request(owner, &ConnectionRequest { connection, command }, &span);
 
         let call = self.build_call(Action::Command(command), scope, deadline, move |response| {
-            let owner = response.as_ref().ok().and_then(|response| decode_run(response.owner).ok());
+            let owner = response.as_ref().ok().and_then(|response| response.owner.map(decode_run));
             let outcome =
                 response.and_then(|response| answers::decode_response(connection, response.reply));
             trace::end(&mut span, &outcome);
@@ -127,7 +127,7 @@ impl RemoteConnection<'_> {
 
     /// Notifies the connection's cell that a call with an idempotency key is finished.
     async fn finish(self, finished: FinishedAttempt, scope: Scope, deadline: Instant) -> Outcome {
-        let connection_id = encode_id(Some(self.connection));
+        let connection_id = encode_id(self.connection);
         let action = Action::Finished(FinishedAttempt { connection_id, ..finished });
         let response = await_callback(|then| {
             self.submit(OutgoingCall {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub use posthorn_delivery::cells::calls::links::StageCall;
+use posthorn_proto::cluster::v1::cell_answer::Counts;
 use posthorn_proto::cluster::v1::cell_audience::Members;
 use posthorn_proto::cluster::v1::cell_call::Action;
 use posthorn_proto::cluster::v1::history_page::Gap as WireGap;
@@ -28,8 +29,9 @@ use posthorn_types::message::topic::{Audience, Topic};
 use prost::Message as _;
 
 use crate::cells::wire;
-use crate::delivery::wire::records::{decode_position, encode_position};
-use crate::delivery::wire::{answers, decode_publish, encode_publish, for_cells};
+use crate::delivery::wire::{
+    answers, decode_position, decode_publish, encode_position, encode_publish, for_cells,
+};
 
 /// Encodes a call as the action of a protobuf `CellCall`.
 pub(crate) fn encode_call(call: StageCall) -> Action {
@@ -116,7 +118,7 @@ pub(super) fn encode_command(request: &AudienceRequest) -> Action {
 /// Decodes a command for an audience. Returns `None` if it is malformed, or if its API and stage
 /// are not those of the topic `stage`.
 pub fn decode_command(stage: &Topic, command: &AudienceCommand) -> Option<AudienceRequest> {
-    let mut request = for_cells::decode_for_audience(&command.request).ok()?;
+    let mut request = for_cells::decode_for_audience(&command.request)?;
     if let Some(post) = request.command.post_mut() {
         let wait_max = Duration::from_millis(command.wait_max_ms.into());
         post.idempotency_key = decode_key(&command.idempotency_key);
@@ -150,15 +152,12 @@ pub(crate) fn decode_key(key: &[u8]) -> Option<IdempotencyKey> {
     key.try_into().ok()
 }
 
-/// Encodes the outcome of a command for an audience. To the counts of connections from
-/// `wire::encode_reached`, it adds the details, such as the members and the message's position.
+/// Encodes the outcome of a command for an audience: the counts of connections, and details such
+/// as the members and the message's position.
 pub fn encode_reached(outcome: &Result<Reached, DeliverError>) -> CellAnswer {
     let reached = match outcome {
         Ok(reached) => reached,
-        Err(error) => {
-            // A history's permanent rejection of a publish has its own encoding.
-            return wire::encode_rejection(*error).unwrap_or_else(|| wire::encode_reached(outcome));
-        }
+        Err(error) => return wire::encode_error(*error),
     };
 
     let (members, members_end) = answers::encode_members(&reached.members);
@@ -171,7 +170,9 @@ pub fn encode_reached(outcome: &Result<Reached, DeliverError>) -> CellAnswer {
         replication: reached.replication(),
         is_early: reached.is_early(),
     };
-    CellAnswer { details: details.encode_to_vec().into(), ..wire::encode_reached(outcome) }
+    let Reached { accepted, rejected, closed, nodes_unknown, is_repeated, .. } = *reached;
+    let counts = Counts { accepted, rejected, closed, unknown_nodes: nodes_unknown, is_repeated };
+    CellAnswer { counts: Some(counts), ..with_details(&details) }
 }
 
 /// Decodes the result of [`encode_reached`] for a command that has succeeded. Returns `None` if it
@@ -198,8 +199,8 @@ pub(super) fn decode_reached(response: &CellAnswer) -> Option<Reached> {
 pub fn encode_page(page: Result<Page, DeliverError>) -> CellAnswer {
     let page = match page {
         Ok(page) if page.values.is_none() => page,
-        Ok(_) => return encode_reached(&Err(DeliverError::History(HistoryError::NotKept))),
-        Err(error) => return encode_reached(&Err(error)),
+        Ok(_) => return wire::encode_error(DeliverError::History(HistoryError::NotKept)),
+        Err(error) => return wire::encode_error(error),
     };
     let gap = match page.gap {
         None => WireGap::None,
@@ -213,7 +214,7 @@ pub fn encode_page(page: Result<Page, DeliverError>) -> CellAnswer {
         gap: gap.into(),
         messages: page.messages.iter().map(|(post, _)| encode_publish(post)).collect(),
     };
-    CellAnswer { details: page.encode_to_vec().into(), ..CellAnswer::default() }
+    with_details(&page)
 }
 
 /// Decodes a page of a history. Returns `None` if it is malformed.
@@ -226,7 +227,7 @@ pub(crate) fn decode_page(response: CellAnswer) -> Option<Page> {
     };
     // The encoding omits the connections that a message excludes, so each gets an empty set.
     let messages =
-        page.messages.into_iter().map(|message| Some((decode_publish(message).ok()?, [].into())));
+        page.messages.into_iter().map(|message| Some((decode_publish(message)?, [].into())));
     Some(Page {
         from: decode_position(page.from?),
         last: page.last,
@@ -243,6 +244,10 @@ pub(super) fn without_error(response: CellAnswer) -> Result<CellAnswer, DeliverE
         Ok(()) => Ok(response),
         Err(_) => Err(DeliverError::Unknown),
     }
+}
+
+fn with_details(details: &impl prost::Message) -> CellAnswer {
+    CellAnswer { details: details.encode_to_vec().into(), ..CellAnswer::default() }
 }
 
 fn encode_audience(audience: &Audience) -> CellAudience {

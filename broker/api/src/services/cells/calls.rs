@@ -274,7 +274,7 @@ impl LinkCallHandler {
 
     /// Decodes a command for one connection, which must belong to this cell.
     fn decode_request(&self, command: &[u8]) -> Result<ConnectionRequest, Failure> {
-        let request = decode_for_connection(command).map_err(|_| Failure::Unsupported)?;
+        let request = decode_for_connection(command).ok_or(Failure::Unsupported)?;
         self.check_cell(request.connection)?;
         Ok(request)
     }

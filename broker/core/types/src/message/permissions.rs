@@ -18,20 +18,21 @@ pub struct Permissions {
     send: Groups,
 }
 
-/// An operation on a group that a client needs permission for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// An operation on a group that a client needs permission for. It is used in place of the enum
+/// `PermissionCommand.Permission` in `cluster.proto`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, prost::Enumeration)]
 pub enum Permission {
-    JoinLeaveGroup,
-    SendToGroup,
+    JoinLeaveGroup = 0,
+    SendToGroup = 1,
 }
 
-/// An action on the permission for one group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// An action on the permission for one group. It is used in place of `PermissionCommand.Action`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, prost::Enumeration)]
 pub enum PermissionAction {
-    Check,
-    Grant,
+    Check = 0,
+    Grant = 1,
     /// Takes the permission away, even if a role grants it. The connection stays in the group.
-    Revoke,
+    Revoke = 2,
 }
 
 /// Why the roles of a client are invalid.

@@ -56,17 +56,16 @@ pub const WAITERS_MAX: usize = 64 * 1024;
 /// The position of a message among all that its connection has accepted.
 pub type OutboxPosition = u64;
 
-/// How far a message got.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+/// How far a message got. The numbers are those of the field `progress` in `cluster.proto`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 pub enum Progress {
     /// The message is in the outbox.
-    #[default]
-    Accepted,
+    Accepted = 0,
     /// The message was passed to the kernel.
-    Written,
+    Written = 1,
     /// The client answered a Ping that was sent right after the message. So its WebSocket stack has
     /// read the message (RFC 6455 section 5.5.3: a Pong answers at least the newest Ping).
-    Answered,
+    Answered = 2,
 }
 
 /// Limits of an outbox. Messages beyond them are rejected.

@@ -90,7 +90,7 @@ pub fn awaited_publish(command: &AudienceCommand) -> Option<AudienceRequest> {
     if publish.progress == 0 {
         return None;
     }
-    decode_for_audience(&command.request).ok()
+    decode_for_audience(&command.request)
 }
 
 #[cfg(test)]

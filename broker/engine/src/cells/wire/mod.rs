@@ -9,9 +9,9 @@ use posthorn_proto::cluster::v1::CellHello;
 pub(super) use self::calls::{CallContent, CallEncoder, encode_scope, stage_scope};
 pub use self::calls::{awaited_publish, decode_scope};
 pub(super) use self::responses::{
-    decode_counts, decode_failure, decode_reached, encode_rejection, is_temporary_error,
+    decode_counts, decode_failure, decode_reached, encode_error, is_temporary_error,
 };
-pub use self::responses::{encode_failure, encode_reached, encode_response};
+pub use self::responses::{encode_failure, encode_response};
 
 /// The versions of `cell.proto` that this release supports.
 pub const VERSION_MIN: u32 = 2;

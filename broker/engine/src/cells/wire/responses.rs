@@ -9,11 +9,27 @@ use posthorn_proto::cluster::v1::CellAnswer;
 use posthorn_proto::cluster::v1::cell_answer::{Counts, Failure};
 use posthorn_types::ids::{CellId, ConnectionId, NodeRun};
 use posthorn_types::message::history::HistoryError;
-use posthorn_types::message::outcome::{
-    CellFault, CommandOutcome, DeliverError, Reached, Unavailable,
-};
+use posthorn_types::message::outcome::{CellFault, CommandOutcome, DeliverError, Reached};
 
 use crate::delivery::wire::{answers, encode_run};
+
+/// The errors of a cell as a whole.
+const CELL_ERRORS: [(Failure, DeliverError); 5] = [
+    (Failure::NoQuorum, DeliverError::NO_QUORUM),
+    (Failure::OwnerUnreachable, DeliverError::OWNER_UNREACHABLE),
+    (Failure::NoPrimary, DeliverError::NO_PRIMARY),
+    (Failure::Overloaded, DeliverError::Overloaded),
+    (Failure::NoHistory, DeliverError::History(HistoryError::NotKept)),
+];
+
+/// The errors with which a history rejects a publish for good.
+const REJECTIONS: [(Failure, DeliverError); 5] = [
+    (Failure::HistoryEnded, DeliverError::History(HistoryError::Ended)),
+    (Failure::TooLargeForHistory, DeliverError::History(HistoryError::TooLarge)),
+    (Failure::NeedsKey, DeliverError::History(HistoryError::NeedsKey)),
+    (Failure::NoRoom, DeliverError::History(HistoryError::NoRoom)),
+    (Failure::KeyReused, DeliverError::KeyReused),
+];
 
 pub fn encode_failure(failure: Failure) -> CellAnswer {
     CellAnswer { failure: failure.into(), ..CellAnswer::default() }
@@ -22,54 +38,21 @@ pub fn encode_failure(failure: Failure) -> CellAnswer {
 /// Encodes the outcome of a command for one connection. `owner` is the run of the node that holds
 /// the connection, which only `GetConnection` needs.
 pub fn encode_response(outcome: &CommandOutcome, owner: Option<NodeRun>) -> CellAnswer {
-    match outcome {
-        Err(DeliverError::NO_QUORUM) => encode_failure(Failure::NoQuorum),
-        Err(DeliverError::OWNER_UNREACHABLE) => encode_failure(Failure::OwnerUnreachable),
-        Err(DeliverError::NO_PRIMARY) => encode_failure(Failure::NoPrimary),
-        Err(DeliverError::Overloaded) => encode_failure(Failure::Overloaded),
-        Err(DeliverError::History(HistoryError::NotKept)) => encode_failure(Failure::NoHistory),
-        Ok(_)
-        | Err(
-            DeliverError::Gone
-            | DeliverError::TooSlow
-            | DeliverError::KeyReused
-            | DeliverError::TooManyGroups
-            | DeliverError::History(_)
-            | DeliverError::MOVED
-            | DeliverError::FENCED
-            | DeliverError::BUSY
-            | DeliverError::Unavailable(Unavailable::Cell(..))
-            | DeliverError::Unknown,
-        ) => CellAnswer {
-            reply: answers::encode_response(outcome),
-            owner: owner.map(encode_run),
-            ..CellAnswer::default()
-        },
+    if let Err(error) = outcome
+        && let Some((failure, _)) = CELL_ERRORS.iter().find(|(_, known)| known == error)
+    {
+        return encode_failure(*failure);
     }
+    let reply = answers::encode_response(outcome);
+    CellAnswer { reply, owner: owner.map(encode_run), ..CellAnswer::default() }
 }
 
-/// Encodes the permanent rejection of a publish by a history. Returns None for other errors.
-pub(in crate::cells) fn encode_rejection(error: DeliverError) -> Option<CellAnswer> {
-    Some(encode_failure(match error {
-        DeliverError::History(HistoryError::Ended) => Failure::HistoryEnded,
-        DeliverError::History(HistoryError::TooLarge) => Failure::TooLargeForHistory,
-        DeliverError::History(HistoryError::NeedsKey) => Failure::NeedsKey,
-        DeliverError::History(HistoryError::NoRoom) => Failure::NoRoom,
-        DeliverError::KeyReused => Failure::KeyReused,
-        DeliverError::History(
-            HistoryError::NotKept
-            | HistoryError::NotForAll
-            | HistoryError::NoValues
-            | HistoryError::OnlyValues
-            | HistoryError::NeedsEnvelope,
-        )
-        | DeliverError::Gone
-        | DeliverError::TooSlow
-        | DeliverError::TooManyGroups
-        | DeliverError::Overloaded
-        | DeliverError::Unavailable(_)
-        | DeliverError::Unknown => return None,
-    }))
+/// Encodes the error of a call for an audience.
+pub(in crate::cells) fn encode_error(error: DeliverError) -> CellAnswer {
+    match REJECTIONS.iter().find(|(_, known)| *known == error) {
+        Some((failure, _)) => encode_failure(*failure),
+        None => encode_response(&Err(error), None),
+    }
 }
 
 /// Converts the response's field `failure` to an error. If that field is not set, returns the
@@ -80,21 +63,14 @@ pub(in crate::cells) fn decode_failure(
 ) -> Result<CellAnswer, DeliverError> {
     Err(match Failure::try_from(response.failure) {
         Ok(Failure::None) => return Ok(response),
-        Ok(Failure::NoQuorum) => DeliverError::NO_QUORUM,
-        Ok(Failure::OwnerUnreachable) => DeliverError::OWNER_UNREACHABLE,
-        Ok(Failure::NoPrimary) => DeliverError::NO_PRIMARY,
-        Ok(Failure::Overloaded) => DeliverError::Overloaded,
-        Ok(Failure::NoHistory) => DeliverError::History(HistoryError::NotKept),
-        Ok(Failure::HistoryEnded) => DeliverError::History(HistoryError::Ended),
-        Ok(Failure::TooLargeForHistory) => DeliverError::History(HistoryError::TooLarge),
-        Ok(Failure::NeedsKey) => DeliverError::History(HistoryError::NeedsKey),
-        Ok(Failure::NoRoom) => DeliverError::History(HistoryError::NoRoom),
-        Ok(Failure::KeyReused) => DeliverError::KeyReused,
         Ok(Failure::NotPermitted) => DeliverError::cell_unavailable(cell, CellFault::NotPermitted),
         Ok(Failure::AnotherCell) => DeliverError::cell_unavailable(cell, CellFault::WrongAddress),
         Ok(Failure::Unsupported) => DeliverError::cell_unavailable(cell, CellFault::Incompatible),
-        // A later release has sent a failure that this one does not know.
-        Err(_) => DeliverError::Unknown,
+        // A later release may send a failure that this one does not know.
+        failure => {
+            let known = CELL_ERRORS.iter().chain(&REJECTIONS).find(|row| Ok(row.0) == failure);
+            known.map_or(DeliverError::Unknown, |(_, error)| *error)
+        }
     })
 }
 
@@ -106,18 +82,6 @@ pub(in crate::cells) fn is_temporary_error(cell: CellId, response: &CellAnswer) 
     let any_id = ConnectionId::from_random([0; 16]);
     let outcome = response.and_then(|response| answers::decode_response(any_id, response.reply));
     matches!(outcome, Err(DeliverError::Overloaded | DeliverError::Unavailable(_)))
-}
-
-/// Encodes how many connections a command has reached.
-pub fn encode_reached(reached: &Result<Reached, DeliverError>) -> CellAnswer {
-    match *reached {
-        Ok(Reached { accepted, rejected, closed, nodes_unknown, is_repeated, .. }) => {
-            let unknown_nodes = nodes_unknown;
-            let counts = Counts { accepted, rejected, closed, unknown_nodes, is_repeated };
-            CellAnswer { counts: Some(counts), ..CellAnswer::default() }
-        }
-        Err(error) => encode_response(&Err(error), None),
-    }
 }
 
 /// Decodes the response to a filtered command for one connection: its error, or else its counts.
@@ -149,6 +113,10 @@ mod tests {
             DeliverError::Overloaded,
             DeliverError::History(HistoryError::NeedsEnvelope),
             DeliverError::History(HistoryError::NotKept),
+            DeliverError::History(HistoryError::Ended),
+            DeliverError::History(HistoryError::TooLarge),
+            DeliverError::History(HistoryError::NeedsKey),
+            DeliverError::History(HistoryError::NoRoom),
             DeliverError::MOVED,
             DeliverError::OWNER_UNREACHABLE,
             DeliverError::BUSY,
@@ -157,7 +125,7 @@ mod tests {
             DeliverError::NO_QUORUM,
             DeliverError::Unknown,
         ] {
-            let response = decode_failure(CellId::default(), encode_reached(&Err(error)));
+            let response = decode_failure(CellId::default(), encode_error(error));
             assert_eq!(
                 response.and_then(|response| decode_reached(connection, response)),
                 Err(error)

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use posthorn_proto::cluster::v1 as wire;
+use posthorn_proto::cluster::v1::OwnerReply;
 use posthorn_proto::cluster::v1::owner_reply::Outcome;
 use posthorn_proto::v1;
 use posthorn_types::connection_info::ConnectionInfo;
@@ -21,66 +22,48 @@ use posthorn_types::message::outcome::{
 };
 use prost::Message as _;
 
-use super::{decode_id, decode_run, encode_id, encode_run};
+use super::{decode_cursor, decode_id, decode_run, encode_id, encode_run};
 
 /// Encodes which of this node's connections a command for a group, a user or a stage has reached.
 pub fn encode_reached(reached: &Reached) -> Bytes {
-    let Reached {
-        accepted,
-        rejected,
-        closed,
-        nodes_unknown,
-        members,
-        members_seen,
-        publisher_delay: busy,
-        standbys,
-        is_incomplete,
-        copies,
-        movable: MovableMembers { reached: movable, missed },
-        is_repeated,
-        is_outdated: _,
-        has_arrived: _,
-        other_cells: _,
-        position: _,
-        responded: _,
-    } = reached;
     // The reply has no field for `nodes_unknown`, so report the whole outcome as unknown.
-    if *nodes_unknown > 0 {
+    if reached.nodes_unknown > 0 {
         return encode_response(&Err(DeliverError::Unknown));
     }
 
+    let copies = reached.copies.iter();
     let copies = copies
-        .iter()
         .map(|(owner, count)| wire::Copies { owner: Some(encode_run(*owner)), count: *count });
-    let (members, members_end) = encode_members(members);
-    let reply = wire::OwnerReply {
-        accepted: *accepted,
-        rejected: *rejected,
-        closed: *closed,
+    let (members, members_end) = encode_members(&reached.members);
+    let MovableMembers { reached: movable, missed } = &reached.movable;
+    let reply = OwnerReply {
+        accepted: reached.accepted,
+        rejected: reached.rejected,
+        closed: reached.closed,
         // `missed` names the members that have left this node, perhaps before the command had its
         // effect. The receiver ignores `is_incomplete` if `missed` has any. So if unnamed members
         // may also be missing, send only `is_incomplete`.
-        is_incomplete: *is_incomplete || !missed.is_empty(),
-        missed: if *is_incomplete { Vec::new() } else { missed.iter().copied().collect() },
+        is_incomplete: reached.is_incomplete || !missed.is_empty(),
+        missed: if reached.is_incomplete { Vec::new() } else { missed.iter().copied().collect() },
         movable: movable.iter().copied().collect(),
-        is_repeated: *is_repeated,
+        is_repeated: reached.is_repeated,
         // Set only if this node keeps copies of members for their owners. It is the number of
         // connections that this node has taken over so far.
-        takeovers: standbys.first().map(|(_, takeovers)| *takeovers),
+        takeovers: reached.standbys.first().map(|(_, takeovers)| *takeovers),
         members,
         members_end,
-        members_seen: *members_seen,
-        busy_ms: busy.as_millis() as u32,
+        members_seen: reached.members_seen,
+        busy_ms: reached.publisher_delay.as_millis() as u32,
         copies: copies.collect(),
         ..Default::default()
     };
     reply.encode_to_vec().into()
 }
 
-/// Decodes the response of a *run* (one lifetime of a node in the cluster) to a command for an
-/// audience. Fails if the node did not apply the command, or if that is unknown.
+/// Decodes the response of a [`NodeRun`] to a command for an audience. Fails if the node did not
+/// apply the command, or if that is unknown.
 pub fn decode_reached(run: NodeRun, response: &Bytes) -> Result<Reached, DeliverError> {
-    let response = wire::OwnerReply::decode(&response[..]).map_err(|_| DeliverError::Unknown)?;
+    let response = OwnerReply::decode(&response[..]).map_err(|_| DeliverError::Unknown)?;
     match Outcome::try_from(response.outcome) {
         Ok(Outcome::Ok) => reached_from_response(run, response).ok_or(DeliverError::Unknown),
         Ok(Outcome::Fenced) => Err(DeliverError::FENCED),
@@ -90,23 +73,18 @@ pub fn decode_reached(run: NodeRun, response: &Bytes) -> Result<Reached, Deliver
 }
 
 /// Converts a successful response. Returns `None` if it is malformed.
-fn reached_from_response(run: NodeRun, response: wire::OwnerReply) -> Option<Reached> {
-    let wire::OwnerReply { accepted, rejected, closed, members, members_end, takeovers, .. } =
-        response;
-    let members = decode_members(members, &members_end)?;
-    // Every member that has accepted was also seen, even if the response omits that count.
-    let members_seen = response.members_seen.max(accepted);
-    let busy = Duration::from_millis(response.busy_ms.into());
-    let standbys = takeovers.map(|takeovers| (run, takeovers)).into_iter().collect();
+fn reached_from_response(run: NodeRun, response: OwnerReply) -> Option<Reached> {
+    let copies = response.copies.iter();
+    let copies = copies.map(|copies| Some((decode_run(copies.owner?), copies.count)));
     Some(Reached {
-        accepted,
-        rejected,
-        closed,
-        nodes_unknown: 0,
-        members,
-        members_seen,
-        publisher_delay: busy,
-        standbys,
+        accepted: response.accepted,
+        rejected: response.rejected,
+        closed: response.closed,
+        members: decode_members(response.members, &response.members_end)?,
+        // Every member that has accepted was also seen, even if the response omits that count.
+        members_seen: response.members_seen.max(response.accepted),
+        publisher_delay: Duration::from_millis(response.busy_ms.into()),
+        standbys: response.takeovers.map(|takeovers| (run, takeovers)).into_iter().collect(),
         // If `missed` names the missing members, no others are missing.
         is_incomplete: response.is_incomplete && response.missed.is_empty(),
         movable: MovableMembers {
@@ -114,11 +92,7 @@ fn reached_from_response(run: NodeRun, response: wire::OwnerReply) -> Option<Rea
             missed: response.missed.into_iter().collect(),
         },
         is_repeated: response.is_repeated,
-        copies: response
-            .copies
-            .iter()
-            .map(|copies| Some((decode_run(copies.owner).ok()?, copies.count)))
-            .collect::<Option<_>>()?,
+        copies: copies.collect::<Option<_>>()?,
         ..Reached::default()
     })
 }
@@ -128,79 +102,74 @@ fn reached_from_response(run: NodeRun, response: wire::OwnerReply) -> Option<Rea
 pub(crate) fn encode_members(page: &MemberPage) -> (Vec<wire::Member>, Bytes) {
     let (members, end) = page.parts();
     let members = members.map(|(id, user)| wire::Member {
-        connection_id: encode_id(Some(id)),
+        connection_id: encode_id(id),
         user_id: user.map(str::to_owned),
     });
-    (members.collect(), encode_id(end))
+    (members.collect(), end.map(encode_id).unwrap_or_default())
 }
 
-pub(crate) fn decode_members(members: Vec<wire::Member>, end: &[u8]) -> Option<MemberPage> {
+pub(crate) fn decode_members(members: Vec<wire::Member>, end: &Bytes) -> Option<MemberPage> {
     let members = members.into_iter().map(|wire::Member { connection_id, user_id }| {
-        let connection = ConnectionId::try_from(&*connection_id).ok()?;
-        Some((connection, user_id.map(Box::from)))
+        Some((decode_id(&connection_id)?, user_id.map(Box::from)))
     });
-    let members = members.collect::<Option<Vec<_>>>()?;
-    Some(MemberPage::from_parts(members, decode_id(end).ok()?))
+    Some(MemberPage::from_parts(members.collect::<Option<Vec<_>>>()?, decode_cursor(end)?))
 }
 
 /// Encodes the outcome of a command for one connection.
 pub fn encode_response(result: &Result<CommandResult, DeliverError>) -> Bytes {
-    let (outcome, connection) = match result {
+    let reply = match result {
         // The most frequent response is encoded as an empty message.
         Ok(CommandResult::Done) => return Bytes::new(),
-        Ok(CommandResult::Repeated) => {
-            let reply = wire::OwnerReply { is_repeated: true, ..Default::default() };
-            return reply.encode_to_vec().into();
-        }
+        Ok(CommandResult::Repeated) => OwnerReply { is_repeated: true, ..Default::default() },
         Ok(CommandResult::LacksPermission) => {
-            let reply = wire::OwnerReply { lacks_permission: true, ..Default::default() };
-            return reply.encode_to_vec().into();
+            OwnerReply { lacks_permission: true, ..Default::default() }
         }
         Ok(CommandResult::Found { info, details }) => {
-            (Outcome::Ok, Some(encode_details(details, info)))
+            OwnerReply { connection: Some(encode_details(details, info)), ..Default::default() }
         }
-        Err(DeliverError::Gone) => (Outcome::Gone, None),
-        Err(DeliverError::TooSlow) => (Outcome::TooSlow, None),
-        Err(DeliverError::KeyReused) => (Outcome::KeyReused, None),
-        Err(DeliverError::TooManyGroups) => (Outcome::TooManyGroups, None),
-        Err(DeliverError::Unavailable(Unavailable::Busy) | DeliverError::Overloaded) => {
-            (Outcome::Busy, None)
+        Err(error) => {
+            let has_moved = *error == DeliverError::MOVED;
+            OwnerReply { outcome: encode_error(*error).into(), has_moved, ..Default::default() }
         }
-        Err(DeliverError::History(HistoryError::NeedsEnvelope)) => (Outcome::NeedsEnvelope, None),
+    };
+    reply.encode_to_vec().into()
+}
+
+fn encode_error(error: DeliverError) -> Outcome {
+    match error {
+        DeliverError::Gone => Outcome::Gone,
+        DeliverError::TooSlow => Outcome::TooSlow,
+        DeliverError::KeyReused => Outcome::KeyReused,
+        DeliverError::TooManyGroups => Outcome::TooManyGroups,
+        DeliverError::BUSY | DeliverError::Overloaded => Outcome::Busy,
+        DeliverError::History(HistoryError::NeedsEnvelope) => Outcome::NeedsEnvelope,
         // The connection has joined the group, but has no position in the group's history yet. So
         // the command has neither succeeded nor failed.
-        Err(DeliverError::NO_PRIMARY | DeliverError::History(_)) => (Outcome::Unknown, None),
+        DeliverError::NO_PRIMARY | DeliverError::History(_) => Outcome::Unknown,
         // On the wire, `Fenced` (the owner has lost its lease) also stands for `Moved`, which adds
         // `has_moved`. An owner never reports the other errors, which mean that it was not reached.
-        Err(DeliverError::Unavailable(
-            Unavailable::Fenced
-            | Unavailable::Moved
-            | Unavailable::OwnerUnreachable
-            | Unavailable::NoQuorum
-            | Unavailable::Cell(..),
-        )) => (Outcome::Fenced, None),
-        Err(DeliverError::Unknown) => (Outcome::Unknown, None),
-    };
-
-    let has_moved = matches!(result, Err(DeliverError::MOVED));
-    wire::OwnerReply { outcome: outcome.into(), connection, has_moved, ..Default::default() }
-        .encode_to_vec()
-        .into()
+        DeliverError::FENCED
+        | DeliverError::MOVED
+        | DeliverError::OWNER_UNREACHABLE
+        | DeliverError::NO_QUORUM
+        | DeliverError::Unavailable(Unavailable::Cell(..)) => Outcome::Fenced,
+        DeliverError::Unknown => Outcome::Unknown,
+    }
 }
 
 /// Decodes whether a request that has no other result has succeeded.
 pub fn decode_outcome(response: &Bytes) -> Result<(), DeliverError> {
-    let response = wire::OwnerReply::decode(&response[..]).map_err(|_| DeliverError::Unknown)?;
-    match response.outcome() {
-        Outcome::Ok => Ok(()),
-        Outcome::Gone => Err(DeliverError::Gone),
+    let response = OwnerReply::decode(&response[..]).map_err(|_| DeliverError::Unknown)?;
+    match Outcome::try_from(response.outcome) {
+        Ok(Outcome::Ok) => Ok(()),
+        Ok(Outcome::Gone) => Err(DeliverError::Gone),
         _ => Err(DeliverError::Unknown),
     }
 }
 
 /// Returns the response to a request that cannot be decoded.
 pub fn malformed_response() -> Bytes {
-    let response = wire::OwnerReply { outcome: Outcome::Malformed.into(), ..Default::default() };
+    let response = OwnerReply { outcome: Outcome::Malformed.into(), ..Default::default() };
     response.encode_to_vec().into()
 }
 
@@ -214,7 +183,7 @@ pub fn decode_response(
     }
 
     // If the response is unreadable, the request has arrived but its outcome is unknown.
-    let response = wire::OwnerReply::decode(response).map_err(|_| DeliverError::Unknown)?;
+    let response = OwnerReply::decode(response).map_err(|_| DeliverError::Unknown)?;
     // The same applies to outcomes that only later releases know.
     let outcome = Outcome::try_from(response.outcome).map_err(|_| DeliverError::Unknown)?;
     match outcome {
@@ -258,20 +227,17 @@ fn encode_details(details: &ConnectionDetails, info: &ConnectionInfo) -> wire::C
 }
 
 fn decode_details(details: wire::ConnectionDetails) -> ConnectionDetails {
-    let wire::ConnectionDetails { last_active_at_ms, user_id, groups, session, .. } = details;
-    let session = session.map(|session| SessionDetails {
-        disconnected_for: session.away_ms.map(Duration::from_millis),
-        unacknowledged: session.unacknowledged_messages as usize,
-        standby: session.standby_node_id.map(NodeId),
-    });
-    let behind = details.behind_ms.map(Duration::from_millis);
     ConnectionDetails {
-        last_active_at_ms: last_active_at_ms.cast_unsigned(),
-        user_id,
-        groups,
-        session,
-        behind,
+        last_active_at_ms: details.last_active_at_ms.cast_unsigned(),
+        user_id: details.user_id,
+        groups: details.groups,
         roles: details.roles,
+        session: details.session.map(|session| SessionDetails {
+            disconnected_for: session.away_ms.map(Duration::from_millis),
+            unacknowledged: session.unacknowledged_messages as usize,
+            standby: session.standby_node_id.map(NodeId),
+        }),
+        behind: details.behind_ms.map(Duration::from_millis),
         is_opening_or_closing: details.is_opening_or_closing,
     }
 }
@@ -319,7 +285,7 @@ mod tests {
             let movable = MovableMembers { reached: [1].into(), missed: [2].into() };
             let response =
                 encode_reached(&Reached { is_incomplete, movable, ..Reached::default() });
-            assert!(wire::OwnerReply::decode(&response[..]).unwrap().is_incomplete);
+            assert!(OwnerReply::decode(&response[..]).unwrap().is_incomplete);
             let decoded = decode_reached(run, &response).unwrap();
             assert_eq!(decoded.is_incomplete, is_incomplete);
             assert_eq!(decoded.movable.reached, [1].into());
@@ -330,7 +296,9 @@ mod tests {
     #[test]
     fn an_outcome_of_a_later_release_is_unknown() {
         let connection = ConnectionId::from_random([7; ConnectionId::BYTES]);
-        let response = wire::OwnerReply { outcome: 99, ..Default::default() }.encode_to_vec();
-        assert_eq!(decode_response(connection, response.into()).err(), Some(DeliverError::Unknown));
+        let response = OwnerReply { outcome: 99, ..Default::default() }.encode_to_vec();
+        let response = Bytes::from(response);
+        assert_eq!(decode_outcome(&response), Err(DeliverError::Unknown));
+        assert_eq!(decode_response(connection, response).err(), Some(DeliverError::Unknown));
     }
 }

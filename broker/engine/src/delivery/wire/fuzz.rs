@@ -29,7 +29,7 @@ pub fn message(input: &[u8]) {
         assert_eq!(ConnectionInfo::decode(ID, &info.encode()), Ok(info));
     }
     match decode_request(input) {
-        Ok((_, PeerRequest::Broadcast(broadcast))) => {
+        Some((_, PeerRequest::Broadcast(broadcast))) => {
             if let Some(post) = broadcast.request.command.post() {
                 for encoding in [Encoding::Json, Encoding::Protobuf] {
                     numbered(
@@ -39,15 +39,15 @@ pub fn message(input: &[u8]) {
                 }
             }
         }
-        Ok((standby, PeerRequest::Records(owner, batch))) => {
+        Some((standby, PeerRequest::Records(owner, batch))) => {
             for NumberedRecord { record, .. } in batch.iter() {
                 if let Record::Message(message) = record {
                     numbered(&message.frame, message.number);
                 }
             }
-            assert!(decode_request(records::encode_records(standby, owner, &batch)).is_ok());
+            assert!(decode_request(records::encode_records(standby, owner, &batch)).is_some());
         }
-        Ok(_) | Err(_) => (),
+        Some(_) | None => (),
     }
 }
 

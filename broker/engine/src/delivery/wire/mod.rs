@@ -1,12 +1,17 @@
 //! Converts the requests between nodes to and from Protocol Buffers.
 //!
-//! Every request in this module is an `OwnerRequest`. It is addressed to a *run*, which is one
-//! lifetime of a node in the cluster. The field `owner` names that run, whatever the request is
-//! about. A request has a command for one connection, a command for an *audience* (a group, a user
-//! or a stage), or one of the nodes' internal requests. `answers` encodes the responses.
+//! Every request is an `OwnerRequest`. Its field `owner` names the [`NodeRun`] that it is addressed
+//! to, whatever the request is about. It has a command for one connection, a command for an
+//! *audience* (a group, a user or a stage), or one of the nodes' internal requests. `answers`
+//! encodes the responses. A decoder returns `None` for input that no release of Posthorn sends.
 //!
-//! A *post* is a message for clients. A *topic* is an audience together with its API and stage. The
-//! *core* is the crate `posthorn_delivery`, whose types this module converts.
+//! A new internal request belongs in `delivery.proto`. The core uses the generated types of that
+//! file, so it needs no code here. These are converted by hand, also between cells:
+//!
+//! * Posts and records, which would otherwise cost allocations for each message.
+//! * Commands and their outcomes. The API and the sessions share these types, which hold parsed
+//!   IDs, filters and durations. Their messages hold bytes, strings and numbers.
+//! * The members of watches, because all watchers share one parsed member.
 
 pub mod answers;
 pub mod for_cells;
@@ -28,9 +33,6 @@ use posthorn_proto::cluster::v1::audience_request::{
     Audience as WireAudience, Command as TopicCommand,
 };
 use posthorn_proto::cluster::v1::owner_request::Command as WireCommand;
-use posthorn_proto::cluster::v1::permission_command::{
-    Action as WireAction, Permission as WirePermission,
-};
 use posthorn_proto::cluster::v1::post_command::Payload;
 use posthorn_telemetry::TraceSpan;
 use posthorn_types::close::CloseFrame;
@@ -43,30 +45,23 @@ use posthorn_types::message::command::{
 };
 use posthorn_types::message::content::{Content, DataType, Metadata};
 use posthorn_types::message::group_state::GroupState;
-use posthorn_types::message::history::{HistoryMark, Replay, ValueKey};
+use posthorn_types::message::history::{HistoryMark, Position, Replay, ValueKey};
 use posthorn_types::message::idempotency::IdempotencyKey;
 use posthorn_types::message::member_page::MemberPage;
 use posthorn_types::message::member_view::{Member, MemberEvent, MemberUpdate};
-use posthorn_types::message::permissions::{Permission, PermissionAction};
 use posthorn_types::message::post::{Post, PostBody};
-use posthorn_types::message::topic::{Audience, Topic};
+use posthorn_types::message::publication::PublicationId;
+use posthorn_types::message::topic::{Audience, Topic, TopicId};
 use posthorn_types::message::websocket::{Message, MessageKind};
 use posthorn_types::queues::outbox::Progress;
 use posthorn_types::trace::TraceContext;
 use prost::Message as _;
 
 use crate::delivery::trace;
-use records::{
-    decode_position, decode_publication, decode_records, encode_position, encode_publication,
-};
+use records::decode_records;
 
 /// A request from another node.
 pub type PeerRequest = posthorn_delivery::request::PeerRequest<'static>;
-
-/// A peer sent a request that no version of Posthorn sends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("malformed request from a peer")]
-pub struct Malformed;
 
 /// Encodes a command for one connection. `owner` is the run that holds the connection. It is `None`
 /// in a request to another *cell* (a linked cluster), which finds the owner itself.
@@ -83,14 +78,18 @@ pub(crate) fn encode_request(
             RemoveFromGroups(groups) => WireCommand::RemoveFromGroups(encode_groups(groups)),
             SetTags(tags) => WireCommand::SetTags(encode_tags(tags)),
             Close(frame) => WireCommand::Close(encode_close(frame)),
-            ConnectionChange::Permission(command) => {
-                WireCommand::Permission(encode_permission(command))
+            ConnectionChange::Permission(PermissionCommand { action, permission, group }) => {
+                WireCommand::Permission(wire::PermissionCommand {
+                    action: (*action).into(),
+                    permission: (*permission).into(),
+                    group: group.to_string(),
+                })
             }
         },
     };
     let request = wire::OwnerRequest {
         owner: owner.map(encode_run),
-        connection_id: encode_id(Some(request.connection)),
+        connection_id: encode_id(request.connection),
         command: Some(command),
         publication: None,
         trace: trace::encode(span),
@@ -117,13 +116,13 @@ fn encode_audience_request(request: &AudienceRequest) -> Bytes {
         },
         Command::Get => None,
         Command::List { after, members_max } => Some(TopicCommand::List(wire::ListCommand {
-            after: encode_id(*after),
+            after: after.map(encode_id).unwrap_or_default(),
             members_max: *members_max as u32,
         })),
     };
 
     let request = wire::AudienceRequest {
-        except: except.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect(),
+        except: except.iter().copied().map(encode_id).collect(),
         filter: filter.as_ref().map_or(String::new(), ToString::to_string),
         command,
         taken_over_after: *taken_over_after,
@@ -168,7 +167,7 @@ pub(super) fn encode_watch_request(to: NodeRun, request: &WatchRequest) -> Bytes
                 begins: *begins,
                 is_complete: *is_complete,
                 events: events.iter().map(encode_member_event).collect(),
-                moved: moved.iter().map(|id| encode_id(Some(*id))).collect(),
+                moved: moved.iter().copied().map(encode_id).collect(),
             })
         }
     };
@@ -187,7 +186,7 @@ fn encode_command(to: NodeRun, command: WireCommand) -> Bytes {
 
 fn encode_member_event(event: &MemberEvent) -> wire::MemberEvent {
     let member = event.member();
-    let connection_id = encode_id(Some(member.connection));
+    let connection_id = encode_id(member.connection);
     let user_id = member.user.as_ref().map(ToString::to_string);
     let state = member.state.as_ref().map(|state| wire::GroupState {
         texts: state.texts.clone().unwrap_or_default(),
@@ -204,29 +203,24 @@ fn encode_member_event(event: &MemberEvent) -> wire::MemberEvent {
     }
 }
 
-fn decode_watch(watch: wire::WatchCommand) -> Result<WatchRequest, Malformed> {
-    let topic = decode_audience_request(watch.topic.ok_or(Malformed)?, None)?.topic;
-    let run = decode_run(watch.watcher)?;
-    Ok(WatchRequest::Watch {
-        topic,
-        watcher: Watcher { run, watch: watch.watch },
-        ends: watch.ends,
-    })
+fn decode_watch(command: wire::WatchCommand) -> Option<WatchRequest> {
+    let wire::WatchCommand { topic, watcher, watch, ends } = command;
+    let topic = decode_audience_request(topic?, None)?.topic;
+    Some(WatchRequest::Watch { topic, watcher: Watcher { run: decode_run(watcher?), watch }, ends })
 }
 
-fn decode_member_update(update: wire::MemberUpdate) -> Result<WatchRequest, Malformed> {
+fn decode_member_update(update: wire::MemberUpdate) -> Option<WatchRequest> {
     let wire::MemberUpdate { watch, run, number, begins, is_complete, events, moved } = update;
-    let events = events.into_iter().map(decode_member_event).collect::<Result<_, _>>()?;
-    let moved = moved.iter().map(|id| ConnectionId::try_from(&**id).map_err(|_| Malformed));
-    let moved = moved.collect::<Result<_, _>>()?;
+    let events = events.into_iter().map(decode_member_event).collect::<Option<_>>()?;
+    let moved = moved.iter().map(decode_id).collect::<Option<_>>()?;
     let update = MemberUpdate { number, begins, is_complete, events, moved };
-    Ok(WatchRequest::Update { watch, run: decode_run(run)?, update })
+    Some(WatchRequest::Update { watch, run: decode_run(run?), update })
 }
 
-fn decode_member_event(event: wire::MemberEvent) -> Result<MemberEvent, Malformed> {
+fn decode_member_event(event: wire::MemberEvent) -> Option<MemberEvent> {
     let wire::MemberEvent { member, has_left, state, is_unlisted, data, data_since_ms } = event;
-    let wire::Member { connection_id, user_id } = member.ok_or(Malformed)?;
-    let connection = ConnectionId::try_from(&*connection_id).map_err(|_| Malformed)?;
+    let wire::Member { connection_id, user_id } = member?;
+    let connection = decode_id(&connection_id)?;
     let state = state.map(|wire::GroupState { texts, is_cleared, updated_at_ms }| {
         let texts = if is_cleared { None } else { Some(texts) };
         Arc::new(GroupState { texts, updated_at_ms })
@@ -236,17 +230,7 @@ fn decode_member_event(event: wire::MemberEvent) -> Result<MemberEvent, Malforme
     let user = user_id.map(Arc::from);
     let data_since_ms = data_since_ms.unwrap_or_default();
     let member = Member { connection, user, state, is_unlisted, data, data_since_ms };
-    Ok(if has_left { MemberEvent::Left(member) } else { MemberEvent::Joined(member) })
-}
-
-/// Encodes the ID of a run: its node, and its incarnation, which grows with each new run.
-pub(crate) fn encode_run(run: NodeRun) -> wire::NodeRun {
-    wire::NodeRun { node: run.node.0, incarnation: run.incarnation }
-}
-
-pub(crate) fn decode_run(run: Option<wire::NodeRun>) -> Result<NodeRun, Malformed> {
-    let wire::NodeRun { node, incarnation } = run.ok_or(Malformed)?;
-    Ok(NodeRun { node: NodeId(node), incarnation })
+    Some(if has_left { MemberEvent::Left(member) } else { MemberEvent::Joined(member) })
 }
 
 /// Encodes a *flush*: a request that `run` responds to once it has sent `requester` everything that
@@ -276,30 +260,29 @@ pub(super) fn encode_broadcast(owner: NodeRun, broadcast: &Broadcast, span: &Tra
     };
 
     let mut frame = Vec::with_capacity(head.encoded_len() + encoded.len());
-    // Encoding into a vector cannot fail.
-    let _ = head.encode(&mut frame);
+    head.encode_raw(&mut frame);
     frame.extend_from_slice(encoded);
     frame.into()
 }
 
 /// Decodes a request of another node. Also returns the run to which it is addressed.
-pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed> {
+pub fn decode_request(frame: Bytes) -> Option<(NodeRun, PeerRequest)> {
     // The message is decoded in place, because it is large, and moving it would slow each post.
     let mut request = wire::OwnerRequest::default();
-    request.merge(frame).map_err(|_| Malformed)?;
+    request.merge(frame).ok()?;
     decode_for_owner(&mut request)
 }
 
 /// Converts a parsed request, and takes its command out of it. Also returns the run to which it is
 /// addressed.
-fn decode_for_owner(request: &mut wire::OwnerRequest) -> Result<(NodeRun, PeerRequest), Malformed> {
-    let owner = decode_run(request.owner)?;
+fn decode_for_owner(request: &mut wire::OwnerRequest) -> Option<(NodeRun, PeerRequest)> {
+    let owner = decode_run(request.owner?);
     let trace = trace::decode(request.trace.take());
     let key = request.change_key;
     let change = |change| Command::Change(change).with_change_key(key);
 
     // The commands for one connection continue below the match. All others return at once.
-    let command = match request.command.take().ok_or(Malformed)? {
+    let command = match request.command.take()? {
         WireCommand::Post(post) => Command::Post(decode_post(post, trace)?),
         WireCommand::Get(wire::GetCommand {}) => Command::Get,
         WireCommand::AddToGroups(groups) => change(decode_join(groups)),
@@ -307,46 +290,47 @@ fn decode_for_owner(request: &mut wire::OwnerRequest) -> Result<(NodeRun, PeerRe
         WireCommand::SetTags(tags) => change(SetTags(decode_tags(tags))),
         WireCommand::Close(close) => change(Close(decode_close(close)?)),
         WireCommand::Permission(command) => {
-            change(ConnectionChange::Permission(decode_permission(command)?))
+            change(ConnectionChange::Permission(PermissionCommand {
+                action: command.action.try_into().ok()?,
+                permission: command.permission.try_into().ok()?,
+                group: command.group.into(),
+            }))
         }
         WireCommand::Audience(audience) => {
-            let publication = match request.publication {
-                Some(id) => Some(decode_publication(id).ok_or(Malformed)?),
-                None => None,
-            };
+            let publication = optional(request.publication, decode_publication)?;
             let mut request = decode_audience_request(audience, trace)?;
             request.command = request.command.with_change_key(key);
             let broadcast = Broadcast { request, publication, encoded: OnceLock::new() };
-            return Ok((owner, PeerRequest::Broadcast(Cow::Owned(broadcast))));
+            return Some((owner, PeerRequest::Broadcast(Cow::Owned(broadcast))));
         }
         WireCommand::Records(records) => {
-            let (from, records) = decode_records(records).ok_or(Malformed)?;
-            return Ok((owner, PeerRequest::Records(from, records.into())));
+            let (from, records) = decode_records(records)?;
+            return Some((owner, PeerRequest::Records(from, records.into())));
         }
         WireCommand::Flush(requester) => {
-            return Ok((owner, PeerRequest::Flush(decode_run(Some(requester))?)));
+            return Some((owner, PeerRequest::Flush(decode_run(requester))));
         }
         WireCommand::Question(question) => {
             // A malformed call becomes an empty one, which the core rejects in the call's own
             // format. The sender could not decode the usual response to a malformed request.
-            return Ok((owner, PeerRequest::Rpc(Envelope::decode(question).unwrap_or_default())));
+            return Some((owner, PeerRequest::Rpc(Envelope::decode(question).unwrap_or_default())));
         }
         WireCommand::Watch(watch) => {
-            return Ok((owner, PeerRequest::Watch(Cow::Owned(decode_watch(watch)?))));
+            return Some((owner, PeerRequest::Watch(Cow::Owned(decode_watch(watch)?))));
         }
         WireCommand::Members(update) => {
-            return Ok((owner, PeerRequest::Watch(Cow::Owned(decode_member_update(update)?))));
+            return Some((owner, PeerRequest::Watch(Cow::Owned(decode_member_update(update)?))));
         }
     };
 
-    let connection = ConnectionId::try_from(&*request.connection_id).map_err(|_| Malformed)?;
-    Ok((owner, PeerRequest::Connection(Cow::Owned(ConnectionRequest { connection, command }))))
+    let connection = decode_id(&request.connection_id)?;
+    Some((owner, PeerRequest::Connection(Cow::Owned(ConnectionRequest { connection, command }))))
 }
 
 fn decode_audience_request(
     request: wire::AudienceRequest,
     trace: Option<TraceContext>,
-) -> Result<AudienceRequest, Malformed> {
+) -> Option<AudienceRequest> {
     let audience = match request.audience {
         None => Audience::Everyone,
         Some(WireAudience::UserId(user)) => Audience::User(user.into()),
@@ -367,27 +351,17 @@ fn decode_audience_request(
         Some(TopicCommand::Close(close)) => change(Close(decode_close(close)?)),
         Some(TopicCommand::List(wire::ListCommand { after, members_max })) => {
             let members_max = (members_max as usize).min(MemberPage::MEMBERS_MAX);
-            Command::List { after: decode_id(&after)?, members_max }
+            Command::List { after: decode_cursor(&after)?, members_max }
         }
     };
 
-    let except = request.except.iter().map(|id| ConnectionId::try_from(&**id));
-    let except = except.collect::<Result<_, _>>().map_err(|_| Malformed)?;
-    let topic = Topic { api: request.api_id.into(), stage: request.stage.into(), audience };
-    let filter = match request.filter.as_str() {
-        "" => None,
-        text => Some(text.parse().map_err(|_| Malformed)?),
-    };
-    let only =
-        if request.only.is_empty() { None } else { Some(request.only.into_iter().collect()) };
-    Ok(AudienceRequest {
-        topic,
-        except,
-        filter,
-        command,
-        taken_over_after: request.taken_over_after,
-        only,
-    })
+    let wire::AudienceRequest { api_id, stage, except, filter, taken_over_after, only, .. } =
+        request;
+    let topic = Topic { api: api_id.into(), stage: stage.into(), audience };
+    let except = except.iter().map(decode_id).collect::<Option<_>>()?;
+    let filter = if filter.is_empty() { None } else { Some(filter.parse().ok()?) };
+    let only = if only.is_empty() { None } else { Some(only.into_iter().collect()) };
+    Some(AudienceRequest { topic, except, filter, command, taken_over_after, only })
 }
 
 pub(crate) fn encode_publish(post: &Post) -> wire::PublishCommand {
@@ -397,7 +371,7 @@ pub(crate) fn encode_publish(post: &Post) -> wire::PublishCommand {
         data_type: encode_data_type(Some(content.data_type)).into(),
         metadata: encode_metadata(&content.metadata),
         from_user: post.from_user.as_ref().map(ToString::to_string),
-        progress: encode_progress(post.progress),
+        progress: post.progress as u32,
         ttl_s: encode_ttl(post.time_to_live),
         stream: content.stream.as_ref().map(ToString::to_string),
         event: content.event.as_ref().map(ToString::to_string),
@@ -409,8 +383,8 @@ pub(crate) fn encode_publish(post: &Post) -> wire::PublishCommand {
     }
 }
 
-pub(crate) fn decode_publish(publish: wire::PublishCommand) -> Result<Post, Malformed> {
-    let data_type = decode_data_type(publish.data_type()).ok_or(Malformed)?;
+pub(crate) fn decode_publish(publish: wire::PublishCommand) -> Option<Post> {
+    let data_type = decode_data_type(publish.data_type())?;
     let content = Content::new(data_type, publish.payload)
         .with_metadata(decode_metadata(publish.metadata))
         .with_event(publish.event)
@@ -422,7 +396,7 @@ pub(crate) fn decode_publish(publish: wire::PublishCommand) -> Result<Post, Malf
     });
     let key = ValueKey::from_name(publish.key, publish.removes);
     let content = Content { stream: publish.stream.map(Arc::from), mark, key, ..content };
-    Ok(Post {
+    Some(Post {
         from_user: publish.from_user.map(Box::from),
         progress: decode_progress(publish.progress)?,
         ..Post::from(PostBody::Typed(content))
@@ -432,7 +406,7 @@ pub(crate) fn decode_publish(publish: wire::PublishCommand) -> Result<Post, Malf
 /// Encodes a post to one connection, without the allocations of the generated types.
 fn encode_post(owner: Option<NodeRun>, id: ConnectionId, post: &Post, span: &TraceSpan) -> Bytes {
     let mut post_command = wire::PostCommand {
-        progress: encode_progress(post.progress),
+        progress: post.progress as u32,
         ttl_s: encode_ttl(post.time_to_live),
         ..Default::default()
     };
@@ -459,21 +433,8 @@ fn encode_ttl(time_to_live: Option<Duration>) -> u32 {
     time_to_live.map_or(0, |time_to_live| time_to_live.as_secs() as u32)
 }
 
-fn encode_progress(progress: Progress) -> u32 {
-    match progress {
-        Progress::Accepted => 0,
-        Progress::Written => 1,
-        Progress::Answered => 2,
-    }
-}
-
-fn decode_progress(progress: u32) -> Result<Progress, Malformed> {
-    match progress {
-        0 => Ok(Progress::Accepted),
-        1 => Ok(Progress::Written),
-        2 => Ok(Progress::Answered),
-        _ => Err(Malformed),
-    }
+fn decode_progress(progress: u32) -> Option<Progress> {
+    progress.cast_signed().try_into().ok()
 }
 
 fn encode_data_type(data_type: Option<DataType>) -> wire::DataType {
@@ -496,19 +457,16 @@ fn decode_data_type(data_type: wire::DataType) -> Option<DataType> {
     }
 }
 
-fn decode_post(
-    post: wire::PostCommand,
-    trace: Option<TraceContext>,
-) -> Result<Arc<Post>, Malformed> {
+fn decode_post(post: wire::PostCommand, trace: Option<TraceContext>) -> Option<Arc<Post>> {
     let data_type = decode_data_type(post.data_type());
-    let message = match post.payload.ok_or(Malformed)? {
+    let message = match post.payload? {
         Payload::Text(payload) => Message::new(MessageKind::Text, payload),
         Payload::Binary(payload) => Message::new(MessageKind::Binary, payload),
     };
     let progress = decode_progress(post.progress)?;
     let idempotency_key = match &*post.idempotency_key {
         [] => None,
-        key => Some(IdempotencyKey::try_from(key).map_err(|_| Malformed)?),
+        key => Some(IdempotencyKey::try_from(key).ok()?),
     };
     let time_to_live =
         if post.ttl_s > 0 { Some(Duration::from_secs(post.ttl_s.into())) } else { None };
@@ -519,7 +477,7 @@ fn decode_post(
         body = PostBody::Typed(content.with_metadata(decode_metadata(post.metadata)));
     }
     let trace = trace.map(Box::new);
-    Ok(Arc::new(Post { progress, idempotency_key, time_to_live, trace, ..Post::from(body) }))
+    Some(Arc::new(Post { progress, idempotency_key, time_to_live, trace, ..Post::from(body) }))
 }
 
 fn encode_metadata(metadata: &Metadata) -> BTreeMap<String, String> {
@@ -534,11 +492,8 @@ pub(crate) fn encode_close(frame: &CloseFrame) -> wire::CloseCommand {
     wire::CloseCommand { code: frame.code.into(), reason: frame.reason.to_string() }
 }
 
-pub(crate) fn decode_close(
-    wire::CloseCommand { code, reason }: wire::CloseCommand,
-) -> Result<CloseFrame, Malformed> {
-    let code = u16::try_from(code).map_err(|_| Malformed)?;
-    Ok(CloseFrame { code, reason: reason.into() })
+pub(crate) fn decode_close(close: wire::CloseCommand) -> Option<CloseFrame> {
+    Some(CloseFrame { code: close.code.try_into().ok()?, reason: close.reason.into() })
 }
 
 fn encode_groups(groups: &[Arc<str>]) -> wire::GroupNames {
@@ -575,46 +530,48 @@ fn decode_tags(changes: wire::TagChanges) -> TagChanges {
     changes.tags.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
 }
 
-fn encode_permission(command: &PermissionCommand) -> wire::PermissionCommand {
-    let action = match command.action {
-        PermissionAction::Check => WireAction::Check,
-        PermissionAction::Grant => WireAction::Grant,
-        PermissionAction::Revoke => WireAction::Revoke,
-    };
-    let permission = match command.permission {
-        Permission::JoinLeaveGroup => WirePermission::JoinLeaveGroup,
-        Permission::SendToGroup => WirePermission::SendToGroup,
-    };
-    wire::PermissionCommand {
-        action: action.into(),
-        permission: permission.into(),
-        group: command.group.to_string(),
-    }
+pub(crate) fn encode_run(run: NodeRun) -> wire::NodeRun {
+    wire::NodeRun { node: run.node.0, incarnation: run.incarnation }
 }
 
-fn decode_permission(command: wire::PermissionCommand) -> Result<PermissionCommand, Malformed> {
-    let action = match WireAction::try_from(command.action).map_err(|_| Malformed)? {
-        WireAction::Check => PermissionAction::Check,
-        WireAction::Grant => PermissionAction::Grant,
-        WireAction::Revoke => PermissionAction::Revoke,
-    };
-    let permission = match WirePermission::try_from(command.permission).map_err(|_| Malformed)? {
-        WirePermission::JoinLeaveGroup => Permission::JoinLeaveGroup,
-        WirePermission::SendToGroup => Permission::SendToGroup,
-    };
-    Ok(PermissionCommand { action, permission, group: command.group.into() })
+pub(crate) fn decode_run(wire::NodeRun { node, incarnation }: wire::NodeRun) -> NodeRun {
+    NodeRun { node: NodeId(node), incarnation }
 }
 
-/// Encodes a connection ID. `None` is encoded as no bytes.
-pub(crate) fn encode_id(id: Option<ConnectionId>) -> Bytes {
-    id.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default()
+fn encode_publication(id: PublicationId) -> wire::PublicationId {
+    let PublicationId { publisher, topic: TopicId(topic), number, key } = id;
+    wire::PublicationId { publisher: Some(encode_run(publisher)), topic, number, key }
 }
 
-pub(super) fn decode_id(id: &[u8]) -> Result<Option<ConnectionId>, Malformed> {
-    if id.is_empty() {
-        return Ok(None);
-    }
-    ConnectionId::try_from(id).map(Some).map_err(|_| Malformed)
+fn decode_publication(id: wire::PublicationId) -> Option<PublicationId> {
+    let wire::PublicationId { publisher, topic, number, key } = id;
+    Some(PublicationId { publisher: decode_run(publisher?), topic: TopicId(topic), number, key })
+}
+
+pub(crate) fn encode_position(Position { topic, epoch, offset }: Position) -> wire::Position {
+    wire::Position { topic: topic.0, epoch, offset }
+}
+
+pub(crate) fn decode_position(wire::Position { topic, epoch, offset }: wire::Position) -> Position {
+    Position { topic: TopicId(topic), epoch, offset }
+}
+
+pub(crate) fn encode_id(id: ConnectionId) -> Bytes {
+    Bytes::copy_from_slice(id.as_bytes())
+}
+
+fn decode_id(id: &Bytes) -> Option<ConnectionId> {
+    ConnectionId::try_from(&**id).ok()
+}
+
+/// Decodes the ID after which a list continues. It has no bytes if there is none.
+fn decode_cursor(id: &Bytes) -> Option<Option<ConnectionId>> {
+    if id.is_empty() { Some(None) } else { decode_id(id).map(Some) }
+}
+
+/// Decodes a field that may be absent. Returns `None` if it is present but malformed.
+fn optional<T, U>(field: Option<T>, decode: impl FnOnce(T) -> Option<U>) -> Option<Option<U>> {
+    field.map_or(Some(None), |field| decode(field).map(Some))
 }
 
 #[cfg(test)]
@@ -629,7 +586,27 @@ mod tests {
         let request = ConnectionRequest { connection: ConnectionId::from_random([1; 16]), command };
         let owner = NodeRun { node: NodeId(1), incarnation: 1 };
         let decoded = decode_request(encode_request(Some(owner), &request, &TraceSpan::default()));
-        let Ok((_, PeerRequest::Connection(request))) = decoded else { panic!("not a request") };
+        let Some((_, PeerRequest::Connection(request))) = decoded else { panic!("not a request") };
         assert_eq!(*request.command.post().unwrap().body.content(), content);
+    }
+
+    #[test]
+    fn enums_have_the_numbers_of_the_proto_file() {
+        use posthorn_types::message::permissions::{Permission, PermissionAction};
+        use wire::permission_command as generated;
+
+        for number in -1..4 {
+            assert_eq!(
+                format!("{:?}", PermissionAction::try_from(number)),
+                format!("{:?}", generated::Action::try_from(number))
+            );
+            assert_eq!(
+                format!("{:?}", Permission::try_from(number)),
+                format!("{:?}", generated::Permission::try_from(number))
+            );
+        }
+        let known = [Progress::Accepted, Progress::Written, Progress::Answered];
+        assert_eq!([0, 1, 2].map(decode_progress), known.map(Some));
+        assert_eq!([3, u32::MAX].map(decode_progress), [None; 2]);
     }
 }

@@ -14,16 +14,17 @@ use posthorn_session::protocol::ClientRequest;
 use posthorn_session::record::{
     CopyRecord, MessageRecord, NumberedRecord, Record, RejectedRecords, RequestState, SwapRecord,
 };
-use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
+use posthorn_types::ids::NodeRun;
 use posthorn_types::message::frame::SharedFrame;
-use posthorn_types::message::history::Position;
 use posthorn_types::message::idempotency::{Fingerprint, IdempotencyKey};
-use posthorn_types::message::publication::PublicationId;
-use posthorn_types::message::topic::TopicId;
 use posthorn_types::message::websocket::{Message, MessageKind};
 use prost::Message as _;
 
-use crate::delivery::wire::packed::{Packer, Unpacker};
+use super::packed::{Packer, Unpacker};
+use super::{
+    decode_id, decode_position, decode_publication, decode_run, encode_command, encode_id,
+    encode_position, encode_publication, encode_run, optional,
+};
 
 /// Encodes a request with records for a standby. `records` may be empty, if the sender only needs
 /// the standby's response.
@@ -46,13 +47,7 @@ pub fn encode_records(standby: NodeRun, owner: NodeRun, records: &[NumberedRecor
 
     let records =
         wire::StandbyRecords { owner: Some(encode_run(owner)), records: encoded.collect() };
-    let request = wire::OwnerRequest {
-        // This field names the receiver of the request, which here is the standby.
-        owner: Some(encode_run(standby)),
-        command: Some(WireCommand::Records(records)),
-        ..Default::default()
-    };
-    request.encode_to_vec().into()
+    encode_command(standby, WireCommand::Records(records))
 }
 
 /// Returns the owner and its records. `None` if they are malformed.
@@ -70,7 +65,7 @@ pub fn decode_records(records: wire::StandbyRecords) -> Option<(NodeRun, Vec<Num
             _ => decoded.push(decode_record(now, record, &mut last_payload)?),
         }
     }
-    Some((decode_run(records.owner)?, decoded))
+    Some((decode_run(records.owner?), decoded))
 }
 
 /// Encodes one record.
@@ -83,7 +78,7 @@ fn encode_record(
     last_payload: &mut Bytes,
 ) -> wire::StandbyRecord {
     let mut encoded = wire::StandbyRecord {
-        connection_id: Bytes::copy_from_slice(numbered.connection.as_bytes()),
+        connection_id: encode_id(numbered.connection),
         number: numbered.number,
         ..Default::default()
     };
@@ -127,7 +122,7 @@ fn decode_record(
 ) -> Option<NumberedRecord> {
     let wire::StandbyRecord { connection_id, number, record, permit_ms, request, passed_over } =
         record;
-    let connection = ConnectionId::try_from(&*connection_id).ok()?;
+    let connection = decode_id(&connection_id)?;
     let record = match record? {
         WireRecord::Copy(copy) => Record::Copy(Box::new(decode_copy(copy)?)),
         WireRecord::Message(message) => {
@@ -161,7 +156,7 @@ fn decode_record(
 /// Encodes a standby's response: the connection and number of each record that it has rejected.
 pub fn encode_rejected(rejected: &RejectedRecords) -> Bytes {
     let refused = rejected.iter().map(|(connection, number)| wire::RefusedRecord {
-        connection_id: Bytes::copy_from_slice(connection.as_bytes()),
+        connection_id: encode_id(*connection),
         number: *number,
     });
     wire::StandbyReply { refused: refused.collect() }.encode_to_vec().into()
@@ -170,41 +165,8 @@ pub fn encode_rejected(rejected: &RejectedRecords) -> Bytes {
 /// Decodes a standby's response. Returns `None` if it is malformed.
 pub fn decode_rejected(response: &Bytes) -> Option<RejectedRecords> {
     let response = wire::StandbyReply::decode(&response[..]).ok()?;
-    response
-        .refused
-        .into_iter()
-        .map(|wire::RefusedRecord { connection_id, number }| {
-            Some((ConnectionId::try_from(&*connection_id).ok()?, number))
-        })
-        .collect()
-}
-
-pub fn encode_publication(id: PublicationId) -> wire::PublicationId {
-    let PublicationId { publisher, topic: TopicId(topic), number, key } = id;
-    wire::PublicationId { publisher: Some(encode_run(publisher)), topic, number, key }
-}
-
-pub fn decode_publication(id: wire::PublicationId) -> Option<PublicationId> {
-    let wire::PublicationId { publisher, topic, number, key } = id;
-    Some(PublicationId { publisher: decode_run(publisher)?, topic: TopicId(topic), number, key })
-}
-
-pub fn encode_position(
-    Position { topic: TopicId(topic), epoch, offset }: Position,
-) -> wire::Position {
-    wire::Position { topic, epoch, offset }
-}
-
-pub fn decode_position(wire::Position { topic, epoch, offset }: wire::Position) -> Position {
-    Position { topic: TopicId(topic), epoch, offset }
-}
-
-fn encode_run(run: NodeRun) -> wire::NodeRun {
-    wire::NodeRun { node: run.node.0, incarnation: run.incarnation }
-}
-
-fn decode_run(run: Option<wire::NodeRun>) -> Option<NodeRun> {
-    run.map(|wire::NodeRun { node, incarnation }| NodeRun { node: NodeId(node), incarnation })
+    let refused = response.refused.iter();
+    refused.map(|record| Some((decode_id(&record.connection_id)?, record.number))).collect()
 }
 
 /// Encodes the state of a client's request, with its reply if that is kept.
@@ -262,16 +224,9 @@ fn decode_copy(copy: wire::CopyRecord) -> Option<CopyRecord> {
     let wire::CopyRecord { context, state, last, received, keys, published_keys } = copy;
     let published_keys =
         published_keys.iter().map(|key| (key.key, Duration::from_millis(key.age_ms))).collect();
-    let keys = keys.iter().map(decode_key);
+    let keys = keys.iter().map(decode_key).collect::<Option<_>>()?;
     let received = received.into_iter().map(decode_publication).collect::<Option<_>>()?;
-    Some(CopyRecord {
-        context,
-        state,
-        last,
-        received,
-        published_keys,
-        keys: keys.collect::<Option<_>>()?,
-    })
+    Some(CopyRecord { context, state, last, received, published_keys, keys })
 }
 
 fn encode_key(key: &IdempotencyKey, fingerprint: Fingerprint, age: Duration) -> wire::UsedKey {
@@ -339,23 +294,14 @@ fn decode_message(
     }
     let kind = if message.is_text { MessageKind::Text } else { MessageKind::Binary };
     let frame = Message::new(kind, last_payload.clone());
-    let publication = match message.publication {
-        Some(id) => Some(decode_publication(id)?),
-        None => None,
-    };
-    let key = match message.key {
-        Some(used) => {
-            let (key, fingerprint, _age) = decode_key(&used)?;
-            Some((key, fingerprint))
-        }
-        None => None,
-    };
+    let publication = optional(message.publication, decode_publication)?;
+    let key = optional(message.key.as_ref(), decode_key)?;
     Some(MessageRecord {
         number: message.number,
         frame: SharedFrame::new(frame, message.fields_at as usize)?,
         expires_at: message.expires_in_ms.map(|expires_in| now + Duration::from_millis(expires_in)),
         publication,
-        key,
+        key: key.map(|(key, fingerprint, _age)| (key, fingerprint)),
         position: message.position.map(decode_position),
         // Only the packed form carries this number, and `Unpacker` fills it in.
         acknowledged: 0,
@@ -365,6 +311,10 @@ fn decode_message(
 
 #[cfg(test)]
 mod tests {
+    use posthorn_types::ids::{ConnectionId, NodeId};
+    use posthorn_types::message::publication::PublicationId;
+    use posthorn_types::message::topic::TopicId;
+
     use super::*;
 
     const RUN: NodeRun = NodeRun { node: NodeId(1), incarnation: 2 };
