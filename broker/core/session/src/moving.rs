@@ -1,29 +1,12 @@
 //! The methods of a session with which its connection can move to another node.
 //!
-//! The *owner* is the node that serves the connection. The *standby* is another node that has a
-//! *copy* of the connection. It *takes over* if the owner fails, or asks for that. The owner
-//! replicates each change to the standby in a numbered *record*. Nodes are identified by their
-//! *run*, a node's lifetime in the cluster from its join until it leaves or is evicted.
+//! The *owner* is the node that serves the connection. It sends each change in a numbered
+//! [`Record`] to the *standby*, another node, which applies it to its *copy* of the session. The
+//! standby takes over if the owner fails, or asks it to. Only the connection of a client that can
+//! resume has a standby.
 //!
-//! Only a *reliable* client's connection can move. Such a client acknowledges numbered messages,
-//! and so can resume. The copy has its unacknowledged messages and its *profile*: its user, groups
-//! and the like. A *post* is a message to one connection, and a *publish* one to a *topic*, such as
-//! a group.
-//!
-//! A `caller: R` identifies someone who waits for a method's outcome. To *respond* is to add that
-//! outcome to `out`, in the same call or a later one.
-//!
-//! The file has three parts:
-//!
-//! * At the owner: making a copy, and handing the connection over. The connection is *protected*
-//!   once the *directory* (the cluster's replicated list of connections) names a standby with a
-//!   complete copy. It is *settled* while it is protected, and its standby is not being replaced.
-//! * *Permits*: the standby's promises not to take over for a short time. The owner needs one to
-//!   act for the client, so that two nodes never do so at once. Such an action is an *effect*.
-//! * At the standby: applying records, and taking over. A copy also gets published messages
-//!   directly from their publishers. Such a message is *unnumbered* until a record says that the
-//!   owner has given it a sequence number, or has *passed over* it, so that the client must not get
-//!   it.
+//! The file has three parts: the owner's side, its [`Permit`]s, and the standby's side. A method
+//! with a `caller: R` responds by adding an outcome to `out`, in the same call or a later one.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -82,7 +65,8 @@ impl<R> Session<R> {
         self.queues.protection()?.standby()
     }
 
-    /// Whether the connection would continue at another node if this one failed.
+    /// Whether the connection would continue at another node if this one failed, because the
+    /// cluster's directory names a standby with a complete copy.
     pub fn is_protected(&self) -> bool {
         self.queues
             .protection()
@@ -121,36 +105,36 @@ impl<R> Session<R> {
         })
     }
 
-    /// Marks the connection as wanting a standby at all times, so that a lost one must be replaced.
-    pub fn keep_protected(&mut self) {
+    /// Notes that the connection is to have a standby at all times, so a lost one must be replaced.
+    pub fn set_wants_standby(&mut self) {
         if let Some(owner) = self.queues.role.owner() {
             owner.wants_standby = true;
         }
     }
 
-    /// Whether the connection is to have a standby at all times.
+    /// Whether the connection is to have a standby at all times. It may or may not have one now.
     pub fn wants_standby(&self) -> bool {
         self.queues.owner().is_some_and(|owner| owner.wants_standby)
             && self.is_reliable()
             && !self.is_over()
     }
 
-    /// Whether the connection wants a standby, and none could continue it yet.
-    pub fn lacks_standby(&self) -> bool {
+    /// Whether the connection wants a standby, but would end with this node. A copy may be on its
+    /// way.
+    pub fn lacks_wanted_standby(&self) -> bool {
         self.wants_standby() && !self.is_protected()
     }
 
-    /// Whether the connection wants a standby, and a new copy can begin now. Unlike
-    /// `lacks_standby`, this is false while the first copy is being made.
-    pub fn needs_standby(&self) -> bool {
+    /// Whether the connection wants a standby, has none, and no copy is on its way.
+    pub fn should_begin_copy(&self) -> bool {
         self.wants_standby() && self.first_record_of_next_copy(None).is_some()
     }
 
     /// Returns the number that the first record of a new copy would get.
     ///
     /// `replaced` is the standby that the new copy is to replace, if any. Returns `None` if no copy
-    /// can begin: the connection is over, cannot have a standby, or has a standby that is not
-    /// `replaced` or not settled.
+    /// can begin: the connection is over, cannot have a standby, or has a standby other than
+    /// `replaced`, or its standby is just changing.
     pub fn first_record_of_next_copy(&self, replaced: Option<NodeRun>) -> Option<u64> {
         let protection = self.queues.protection();
         let allows_new_copy = protection.is_none_or(|protection| {
@@ -369,6 +353,9 @@ impl<R> Session<R> {
     }
 
     // ---- permits ----
+    //
+    // A permit is the standby's promise not to take over for a short time. The owner needs one for
+    // each *effect*: an action on the client's behalf, such as a publish.
 
     /// The number of the last record that was sent to a standby, or 0.
     pub fn last_record(&self) -> u64 {
@@ -414,14 +401,12 @@ impl<R> Session<R> {
         next_step
     }
 
-    /// Whether effects are queued. If none is, this also removes the empty queue: its existence
-    /// means that someone is performing the effects, and `queue_effect` must return `First` again.
-    pub fn has_effects(&mut self) -> bool {
-        let Some(replication) = self.queues.role.replication() else { return false };
-        if replication.unpermitted_effects.as_ref().is_some_and(|effects| effects.is_empty()) {
-            replication.unpermitted_effects = None;
-        }
-        replication.unpermitted_effects.is_some()
+    /// Ends the work that [`QueuedEffect::First`] has begun, so that the next effect is `First`
+    /// again. Returns `false`, and changes nothing, if effects are still queued.
+    pub fn try_finish_effects(&mut self) -> bool {
+        let Some(replication) = self.queues.role.replication() else { return true };
+        replication.unpermitted_effects.take_if(|effects| effects.is_empty());
+        replication.unpermitted_effects.is_none()
     }
 
     /// Takes the oldest effect that waits for a permit.
@@ -430,6 +415,9 @@ impl<R> Session<R> {
     }
 
     // ---- at the standby ----
+    //
+    // A copy gets publishes directly from their publishers. Such a message is *unnumbered* until a
+    // record gives it a sequence number, or says that the owner has passed over it.
 
     /// Creates the copy of a connection of `owner` from its first record, which has this `number`.
     /// Returns it with the groups that it must join, or `None` if the record is malformed.

@@ -154,7 +154,7 @@ impl<H: Host> OwnerCheck<H> {
     /// Performs the connection's queued effects in order, and waits whenever they are not
     /// permitted. Only one call of this runs for a connection at a time.
     fn perform_queued_effects(self, handle: Arc<Handle<H>>) {
-        while handle.with(|session, _| session.has_effects()) {
+        while !handle.with(|session, _| session.try_finish_effects()) {
             match self.permit() {
                 Permit::Pending => {
                     self.clone().renew(|()| self.perform_queued_effects(handle));

@@ -93,7 +93,7 @@ fn a_standby_fails_only_without_progress() {
         node.host.pass_ms(failed_after_ms - 1);
         assert!(handle.read(Session::is_protected));
         node.host.pass_ms(1);
-        assert!(handle.read(Session::needs_standby));
+        assert!(handle.read(Session::should_begin_copy));
     }
 }
 

@@ -112,7 +112,7 @@ impl World {
                 .delivery
                 .registry
                 .iter()
-                .any(|handle| handle.read(|session| session.lacks_standby()));
+                .any(|handle| handle.read(|session| session.lacks_wanted_standby()));
             if unprotected > 0 && lacks_standby && has_capacity {
                 return Some(node);
             }
