@@ -6,9 +6,9 @@
 //! one standby are spread over several *lanes*, each of which keeps its order. A *link* is one lane
 //! to one standby, with its queue.
 //!
-//! A *run* is one lifetime of a node. The *backlog* counts the records in progress, and slows
-//! publishers if there are too many. A record *is awaited* if the standby responds only after it
-//! has done what the record asks for, which may need a commit in Raft.
+//! The *backlog* counts the records in progress, and slows publishers if there are too many. A
+//! record *is awaited* if the standby responds only after it has done what the record asks for,
+//! which may need a commit in Raft.
 //!
 //! This file also decides when a standby has failed, and changes a connection's standby in the
 //! cluster's directory. A standby fails only if it makes no progress. That time is counted in
@@ -37,7 +37,8 @@ use posthorn_session::record::{NumberedRecord, Record, RejectedRecords};
 use posthorn_session::{Session, StandbyEvent};
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::outcome::{PostError, PostRefused};
-use posthorn_types::sync::{Mutex, MutexGuard};
+use posthorn_types::sync::{LockRank, Mutex, MutexGuard, Ranked};
+use tracing::debug;
 
 use crate::host::{DeliveryEvent, Host, Responder};
 use crate::local::Backlogs;
@@ -75,7 +76,7 @@ pub(crate) struct Replicator<H: Host> {
     check_interval: Duration,
     /// For each lane, the links that were used since the last check. The limits for clients'
     /// unacknowledged messages bound the links' queues.
-    lanes: Vec<Mutex<BTreeMap<RecordLink, RecordLinkState<H>>>>,
+    lanes: Vec<Ranked<Mutex<RecordLinks<H>>>>,
     /// By standby, the counts of responses that its links share.
     responses: Mutex<BTreeMap<NodeRun, Weak<ResponseCounts>>>,
     /// The standbys that have failed recently.
@@ -89,7 +90,7 @@ pub(crate) struct Replicator<H: Host> {
 #[derive(Default)]
 pub(crate) struct FailedStandbys(BTreeMap<NodeRun, Instant>);
 
-/// The path of records from one run (one lifetime) of this node to one standby, in one lane.
+/// The path of records from one [`NodeRun`] of this node to one standby, in one lane.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct RecordLink {
     owner: NodeRun,
@@ -114,6 +115,8 @@ struct RecordLinkState<H: Host> {
 /// The connection that has sent a record.
 type RecordSender<H> = Arc<Handle<H>>;
 
+type RecordLinks<H> = BTreeMap<RecordLink, RecordLinkState<H>>;
+
 impl<H: Host> Replicator<H> {
     pub(super) fn new(
         host: &Arc<H>,
@@ -130,7 +133,7 @@ impl<H: Host> Replicator<H> {
             check_interval: settings.standby_timeout / CHECKS_IF_SILENT,
             // More lanes make smaller requests, which pays only if threads are free for them.
             lanes: (0..(settings.workers as u64 / 2).clamp(1, host.lanes()))
-                .map(|_| Mutex::default())
+                .map(|_| Ranked::new(LockRank::Records, Mutex::default()))
                 .collect(),
             responses: Mutex::default(),
             failed_standbys: Mutex::default(),
@@ -188,7 +191,12 @@ impl<H: Host> Replicator<H> {
             StandbyChange::Name(standby) | StandbyChange::Replace { standby, .. } => Some(standby),
             StandbyChange::Remove => None,
         };
-        let update = update_batcher::DirectoryChange::Standby(handle.info.connection, standby);
+        let connection = handle.info.connection;
+        match standby {
+            Some(standby) => debug!(%connection, %standby, "naming a standby in the directory"),
+            None => debug!(%connection, "removing a standby from the directory"),
+        }
+        let update = update_batcher::DirectoryChange::Standby(connection, standby);
         let number = self.host.change(handle.owner, update);
 
         let uncommitted = self.backlogs.changes.begin();
@@ -391,6 +399,8 @@ impl<H: Host> Replicator<H> {
             };
             let event = StandbyEvent::Responded { standby, last: *number, result };
             if sender.with(|session, out| apply_standby_event(session, event, out)) {
+                let reason = "it has rejected a record";
+                debug!(%connection, %standby, reason, "lost a standby");
                 lost_copies += 1;
             }
         }
@@ -450,10 +460,11 @@ impl<H: Host> Replicator<H> {
         let in_backlog = requests.iter().filter(|request| !request.is_awaited);
         let backlog_weight = in_backlog.map(|request| request.weight).sum();
         let notify = move |lost: &mut usize, record: RecordInFlight<RecordSender<H>>| {
-            let RecordInFlight { sender, number: last, .. } = record;
+            let RecordInFlight { sender, connection, number: last } = record;
             // `Err(None)` means that there was no response.
             let event = StandbyEvent::Responded { standby, last, result: Err(None) };
             if sender.with(|session, out| apply_standby_event(session, event, out)) {
+                debug!(%connection, %standby, reason, "lost a standby");
                 *lost += 1;
             }
         };
@@ -508,7 +519,7 @@ pub(crate) fn apply_standby_event(
 ) -> bool {
     let was_protected = session.is_protected();
     session.on_standby(event, out);
-    was_protected && session.lacks_standby()
+    was_protected && session.lacks_wanted_standby()
 }
 
 impl FailedStandbys {

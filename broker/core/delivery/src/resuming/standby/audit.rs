@@ -2,7 +2,7 @@
 //!
 //! A connection's *copy* is kept at another node, its *standby*, so that the connection survives
 //! its owner's failure. A copy in the owner's own zone does not survive the failure of that zone.
-//! So such copies move as soon as a *run* (one lifetime of a node) in another zone can take them.
+//! So such copies move as soon as a [`NodeRun`] in another zone can take them.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

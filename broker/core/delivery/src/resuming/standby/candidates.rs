@@ -1,8 +1,7 @@
 //! Ranks the other nodes as standbys for this node's connections, and remembers which of them have
 //! copies.
 //!
-//! A *standby* keeps a *copy* of a connection, and takes over if this node fails. A node is
-//! identified by its *run*: one lifetime of it in the cluster.
+//! A *standby* keeps a *copy* of a connection, and takes over if this node fails.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +28,7 @@ pub(super) struct StandbyCandidates<H: Host> {
 }
 
 /// How well a run suits as a standby, the best first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum StandbyFitness {
     /// The run is in another zone.
     Apart,

@@ -5,9 +5,9 @@
 //! is a member of the connection's *topics* (its groups, user and stage), so that publishes for
 //! them arrive here, too. It does nothing else until this node has taken the connection over.
 //!
-//! The cluster's *directory* names the owner and the standby of each connection, by their *runs*
-//! (one lifetime of a node). Each node reads its own *replica* of it. The cluster *evicts* a run
-//! that has failed.
+//! The cluster's *directory* names the owner and the standby of each connection, by their
+//! [`NodeRun`]s. Each node reads its own *replica* of it. The cluster *evicts* a run that has
+//! failed.
 //!
 //! A copy is a `Handle`, like a connection. Note that `Handle::owner` is the run of *this* node,
 //! which holds the copy. The connection's owner is `Session::copied_from`.
@@ -48,7 +48,8 @@ use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::history::Replay;
 use posthorn_types::message::topic::Audience;
-use posthorn_types::sync::Mutex;
+use posthorn_types::sync::{LockRank, Mutex, Ranked};
+use tracing::debug;
 
 use crate::groups::interest::Interest;
 use crate::histories::client::newest::NewestPositions;
@@ -100,7 +101,7 @@ pub struct Copies<H: Host> {
     payloads: SharedPayloads,
     /// The takeovers of evicted runs' connections.
     orphans: Arc<JobQueue<H>>,
-    state: Mutex<CopiesState>,
+    state: Ranked<Mutex<CopiesState>>,
 }
 
 #[derive(Default)]
@@ -140,7 +141,7 @@ impl<H: Host> Copies<H> {
             empty_copies: AtomicUsize::new(0),
             payloads: SharedPayloads::default(),
             orphans: local.parallel_jobs(&local.slices.paced_by(&local.backlogs.changes)),
-            state: Mutex::default(),
+            state: Ranked::new(LockRank::Copies, Mutex::default()),
         })
     }
 
@@ -275,7 +276,10 @@ impl<H: Host> Copies<H> {
                 let left_topics = left_groups.map(|group| handle.topic(group).id()).collect();
                 handle.with(|session, _| session.drop_passed_over(&handle.info, &left_topics));
             }
-            AppliedRecord::TakeOver => self.take_over(id, defer()),
+            AppliedRecord::TakeOver => {
+                debug!(connection = %id, %owner, "the owner asks for a takeover");
+                self.take_over(id, defer());
+            }
             AppliedRecord::Ended => {
                 // A copy that accepts records is not being taken over, so no caller waits.
                 drop(self.drop_copy(&handle));
@@ -330,6 +334,7 @@ impl<H: Host> Copies<H> {
         let info = ConnectionInfo::decode(id, &copy.context).ok()?;
         let attachment = self.host.attach_copy(&info)?;
         if self.local.budget.is_full() {
+            debug!(connection = %id, reason = "the memory budget is full", "rejecting a copy");
             return None;
         }
 
@@ -430,6 +435,14 @@ impl<H: Host> Copies<H> {
         // Wait for both steps 1 and 2: the end of the owner's permit, and a current replica.
         let (permit_left, owner) =
             handle.read(|session| (session.promised_for(now), session.copied_from()));
+        if let Some(owner) = owner {
+            debug!(
+                connection = %id,
+                %owner,
+                is_owner_evicted = self.host.directory(|directory| directory.is_over(owner)),
+                "taking a connection over"
+            );
+        }
         let this = self.clone();
         let run = handle.owner;
         let ready = Tally::new((), |()| this.commit_takeover(handle));
@@ -527,6 +540,7 @@ impl<H: Host> Copies<H> {
 
     /// Ends a takeover that [`Copies::take_over`] has begun.
     fn end_takeover(self: &Arc<Self>, handle: &Arc<Handle<H>>, is_owner: bool) {
+        debug!(connection = %handle.info.connection, is_owner, "a takeover has ended");
         self.promote_or_drop(handle, is_owner);
         self.state.lock().takeovers_in_progress -= 1;
     }
@@ -721,6 +735,8 @@ impl<H: Host> Copies<H> {
                 is_unchanged
             });
             if has_ended {
+                let reason = "this node is not the standby";
+                debug!(connection = %copy.info.connection, %owner, reason, "dropping a copy");
                 self.drop_copy(&copy);
             }
         } else if is_orphan && copy.begin_takeover(now) {

@@ -1,8 +1,8 @@
 //! Moves the copies of this node's connections to better standbys.
 //!
-//! A *standby* is the *run* (one lifetime of a node) that keeps a *copy* of a connection, and takes
-//! over if this node fails. A copy should move if its standby is being *drained* (shut down
-//! gracefully), is behind with the cluster's directory, or is in this node's zone.
+//! A *standby* is the [`NodeRun`] that keeps a *copy* of a connection, and takes over if this node
+//! fails. A copy should move if its standby is being *drained* (shut down gracefully), is behind
+//! with the cluster's directory, or is in this node's zone.
 //!
 //! During a move, the connection takes memory at three nodes. So only a few copies move at a time.
 //! A scan moves no further copies after the better runs have rejected one.
@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use posthorn_session::Session;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::sync::Mutex;
+use tracing::debug;
 
 use crate::host::{Host, Then};
 use crate::local::LocalConnections;
@@ -198,6 +199,15 @@ impl<H: Host> CopyMoves<H> {
             return;
         }
 
+        if let Some(standby) = handle.read(Session::standby) {
+            debug!(
+                connection = %handle.info.connection,
+                %standby,
+                fitness = ?self.candidates.fitness(standby),
+                reason = "another node is fitter",
+                "replacing a standby"
+            );
+        }
         let connection = handle.clone();
         let on_settled = move |is_replaced: bool| {
             // A connection that has ended says nothing about the better runs.

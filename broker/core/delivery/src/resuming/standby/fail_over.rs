@@ -1,12 +1,12 @@
 //! Lets a publish succeed without a *silent* node, one that has stopped responding. This is a
 //! *failover*.
 //!
-//! A publish goes to every *run* (one lifetime of a node) that has members of its *topic*, such as
-//! a group. Normally it waits for a silent run until that run is evicted. But a connection may have
-//! a *standby*: another node that keeps a *copy* of it, and gets the same publishes. So the other
-//! runs can make the members independent of the silent run. They take over the members that it
-//! owns, and stop using it as the standby of their own members. That is safe even if the silent run
-//! is still alive.
+//! A publish goes to every [`NodeRun`] that has members of its *topic*, such as a group. Normally
+//! it waits for a silent run until that run is evicted. But a connection may have a *standby*:
+//! another node that keeps a *copy* of it, and gets the same publishes. So the other runs can make
+//! the members independent of the silent run. They take over the members that it owns, and stop
+//! using it as the standby of their own members. That is safe even if the silent run is still
+//! alive.
 //!
 //! Only some publishes may fail over (see `may_fail_over`). Even for these, there is no failover in
 //! two cases:
@@ -46,6 +46,7 @@ use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::topic::Topic;
 use posthorn_types::queues::outbox::Progress;
 use posthorn_types::sync::Mutex;
+use tracing::debug;
 
 use crate::groups::interest::Interest;
 use crate::host::{BoxThen, Host, Synchronized, Then};
@@ -271,12 +272,16 @@ impl<H: Host> FailOver<H> {
         silent: NodeRun,
         all_independent: Tally<bool>,
     ) -> bool {
+        let connection = handle.info.connection;
+        let reason = "it is silent, and a publish waits for it";
         if handle.read(Session::is_copy) {
+            debug!(%connection, owner = %silent, reason, "giving up an owner");
             let on_taken_over = |is_owner| all_independent.add(|is_done| *is_done &= is_owner);
-            self.copies.take_over(handle.info.connection, Box::new(on_taken_over));
+            self.copies.take_over(connection, Box::new(on_taken_over));
             return false;
         }
 
+        debug!(%connection, standby = %silent, reason, "giving up a standby");
         let member = handle.clone();
         let on_settled = move |_| {
             let has_moved = member.has_moved();

@@ -8,7 +8,7 @@
 //!
 //! A publish may first wait for a *barrier*, which brings its node's replica of the cluster's
 //! directory up to date. It then travels in a *lane*, one of several ordered channels between two
-//! *runs* (one lifetime of a node). A flush must wait for both.
+//! [`NodeRun`]s. A flush must wait for both.
 //!
 //! Many flushes share one *round* of requests, which has these steps:
 //!

@@ -6,10 +6,10 @@
 //! member that has joined here meanwhile would then get the late publishes, grouped by publishing
 //! node instead of in the order of the calls.
 //!
-//! Here, a *publisher* is the *run* (one lifetime of a node) that sends a publish. This node cannot
-//! know by itself that it was skipped. So it applies a publish only while it has the publisher's
-//! *promise* not to [skip](super::skips) it for a while. Each promise also lists the publishes that
-//! have already skipped this node.
+//! Here, a *publisher* is the [`NodeRun`] that sends a publish. This node cannot know by itself
+//! that it was skipped. So it applies a publish only while it has the publisher's *promise* not to
+//! [skip](super::skips) it for a while. Each promise also lists the publishes that have already
+//! skipped this node.
 //!
 //! * A promise in use is renewed before its end, so the publishes of a busy publisher never wait.
 //! * Without a promise, *broadcasts* (publishes, and other requests for all members of a group)

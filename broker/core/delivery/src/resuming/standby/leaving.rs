@@ -4,8 +4,6 @@
 //! This node is the *standby* of these connections: it keeps their copies, in order to take over if
 //! their owner fails. Without the request, all these connections would lose their copy together
 //! when this node leaves, and would be unprotected until each gets a new one.
-//!
-//! A node is addressed by its *run*: one lifetime of it in the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -16,8 +16,6 @@
 //! came before the connection joined their group (`local/recent_publishes`,
 //! `publish/missed_owners`), and those that did not match its former tags or groups.
 //!
-//! Nodes are identified by their *run*: one lifetime of a node in the cluster.
-//!
 //! # A new standby
 //!
 //! A standby is *named* in the cluster's directory only when it could continue at once: it has a
@@ -52,6 +50,7 @@ pub(crate) mod flush;
 pub(crate) mod gate;
 pub(crate) mod leaving;
 mod payloads;
+pub(crate) mod progress;
 pub(crate) mod repairs;
 mod skips;
 pub(crate) mod stranded;
@@ -66,6 +65,7 @@ use posthorn_session::{Session, StandbyEvent};
 use posthorn_types::close::CloseCause;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::outcome::CommandOutcome;
+use tracing::debug;
 
 use crate::host::{BoxThen, Host, Responder, Then};
 use crate::local::LocalConnections;
@@ -140,8 +140,8 @@ impl<H: Host> Standbys<H> {
     /// While the client is away, the copy waits for its turn. Call this again when the client
     /// resumes: then the copy overtakes those of absent clients.
     pub fn keep_standby(self: &Arc<Self>, handle: &Arc<Handle<H>>) {
-        handle.with(|session, _| session.keep_protected());
-        if !handle.read(Session::needs_standby) {
+        handle.with(|session, _| session.set_wants_standby());
+        if !handle.read(Session::should_begin_copy) {
             // The connection may have got its standby from a swap, in which owner and standby
             // exchange roles. Note that this run has a copy.
             if let Some(standby) = handle.read(Session::standby) {
@@ -193,6 +193,8 @@ impl<H: Host> Standbys<H> {
     /// Gives a connection to its standby, and calls `then` with whether it has moved. Its client
     /// must have no socket.
     pub fn hand_over(self: &Arc<Self>, handle: &Arc<Handle<H>>, then: BoxThen<bool>) {
+        let connection = handle.info.connection;
+        debug!(%connection, reason = "this node is drained", "handing a connection over");
         let first_attempt = 1;
         self.try_hand_over(handle, first_attempt, self.count_as_departing(then));
     }
@@ -298,6 +300,8 @@ impl<H: Host> Standbys<H> {
         attempt: u32,
         then: BoxThen<bool>,
     ) {
+        let connection = handle.info.connection;
+        debug!(%connection, attempt, has_moved = handle.has_moved(), "a handover has ended");
         if handle.has_moved()
             || attempt >= ATTEMPTS_MAX
             || self.candidates.ranked_for(&handle).is_empty()
@@ -388,12 +392,12 @@ impl<H: Host> Standbys<H> {
         let now = self.host.now();
         let connection = handle.clone();
         let flushes = self.flushes.clone();
-        handle.with(|session, out| {
+        let has_begun = handle.with(|session, out| {
             let Some(first_record) = session.first_record_of_next_copy(replaced) else {
                 // No copy can begin, for example because the connection has ended or already has a
                 // standby.
                 session.when_settled(on_settled, out);
-                return;
+                return false;
             };
 
             let on_flushed: BoxThen<bool> = Box::new(move |is_flushed| {
@@ -405,7 +409,17 @@ impl<H: Host> Standbys<H> {
                 if copied.is_ok() { flushes.flush(api, on_flushed) } else { on_flushed(false) }
             };
             session.copy_to(now, (standby, &handle.info), Box::new(on_copied), out);
+            true
         });
+        if has_begun {
+            debug!(
+                connection = %handle.info.connection,
+                %standby,
+                fitness = ?self.candidates.fitness(standby),
+                replaced = replaced.map(tracing::field::display),
+                "chose a standby, and sent it a copy"
+            );
+        }
     }
 
     /// Reports the outcome of the flush to the session, which names the new standby after a
@@ -417,6 +431,10 @@ impl<H: Host> Standbys<H> {
         is_flushed: bool,
         on_settled: Responder,
     ) {
+        if !is_flushed {
+            let reason = "the standby has not accepted it, or the flush has failed";
+            debug!(connection = %handle.info.connection, reason, "giving up a new copy");
+        }
         // A standby drops a copy that is not named within `UNNAMED_MAX`. If the copy and its flush
         // have used a sixth of that time, check that the copy still exists.
         let was_slow = handle.host().now() > copied_at + UNNAMED_MAX / 6;

@@ -44,8 +44,8 @@ pub(super) struct SharedPayloads {
     named: Mutex<NamedFrames>,
 }
 
-/// The frames that owners have [named](crate::local::frame_names), by the owner's run (one lifetime
-/// of a node) and the name. They count in the node's memory budget.
+/// The frames that owners have [named](crate::local::frame_names), by the owner's run and the name.
+/// They count in the node's memory budget.
 ///
 /// There are two generations. Each *rotation* drops `old`, and makes `new` the old one.
 #[derive(Default)]

@@ -1,9 +1,9 @@
 //! Finds the connections of this node that have lost their standby, and decides when copies move to
 //! better standbys.
 //!
-//! A *standby* is the *run* (one lifetime of a node) that keeps a *copy* of a connection, and takes
-//! over if this node fails. A run is *evicted* when the cluster removes it. The *directory*, of
-//! which each node has a replica, records the standby of each connection.
+//! A *standby* is the [`NodeRun`] that keeps a *copy* of a connection, and takes over if this node
+//! fails. A run is *evicted* when the cluster removes it. The *directory*, of which each node has a
+//! replica, records the standby of each connection.
 //!
 //! The work is done in *scans*, which visit a few connections at a time in the background. `fold`
 //! starts a scan, and passes the count that it has built to a final callback.
@@ -15,6 +15,7 @@ use std::time::Instant;
 use posthorn_session::{Session, StandbyEvent};
 use posthorn_types::ids::NodeRun;
 use posthorn_types::sync::Mutex;
+use tracing::debug;
 
 use crate::host::{DeliveryEvent, Host};
 use crate::local::LocalConnections;
@@ -108,15 +109,17 @@ impl<H: Host> StandbyRepairs<H> {
     fn on_evicted(&self, standby: NodeRun) {
         let replicator = self.local.replicator.clone();
         let event = StandbyEvent::Failed(standby);
+        let reason = "it has left the cluster";
         let notify = move |lost: &mut usize, handle: Arc<Handle<H>>| {
             let has_lost_copy =
                 handle.with(|session, out| apply_standby_event(session, event, out));
             if has_lost_copy {
+                debug!(connection = %handle.info.connection, %standby, reason, "lost a standby");
                 *lost += 1;
             }
         };
         self.local.repairing.fold(self.local.registry.iter(), 0, notify, move |lost| {
-            replicator.report_lost(standby, lost, "it has left the cluster");
+            replicator.report_lost(standby, lost, reason);
         });
     }
 
@@ -150,7 +153,7 @@ impl<H: Host> StandbyRepairs<H> {
             }
             if may_copy
                 && let Some(handle) = this.local.registry.get(id)
-                && handle.read(Session::needs_standby)
+                && handle.read(Session::should_begin_copy)
             {
                 this.standbys.schedule_assignment(handle);
             }

@@ -1,8 +1,8 @@
 //! The publishes of this node that have *skipped* another node.
 //!
-//! If a *run* (one lifetime of a node) stops responding, other nodes can take over its members, and
-//! a publish succeeds without it. The publish has then skipped that run, but may still arrive there
-//! later, out of order. The run must drop it.
+//! If a [`NodeRun`] stops responding, other nodes can take over its members, and a publish succeeds
+//! without it. The publish has then skipped that run, but may still arrive there later, out of
+//! order. The run must drop it.
 //!
 //! So before a run applies this node's publishes, it asks for the numbers of the skipped ones. It
 //! also asks for a *promise*: that no further publish skips it for a moment. Its next request

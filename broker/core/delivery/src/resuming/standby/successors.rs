@@ -7,9 +7,9 @@
 //! is their turn.
 //!
 //! So only a limited number of closes may be *unserved*. To learn that closes are served, this node
-//! sends a request to each other *run* (one lifetime of a node). The response has no content: its
-//! timing is the signal. A run delays it for as long as too many resuming clients wait there. When
-//! all runs have responded, the closes from before the request count as served.
+//! sends a request to each other [`NodeRun`]. The response has no content: its timing is the
+//! signal. A run delays it for as long as too many resuming clients wait there. When all runs have
+//! responded, the closes from before the request count as served.
 
 use std::sync::Arc;
 

@@ -7,7 +7,7 @@
 //! exchange their roles.
 //!
 //! The *directory* is the cluster's replicated table of connections, with their owners and
-//! standbys. A *run* is one lifetime of a node.
+//! standbys.
 //!
 //! `Swaps::prepare` performs steps 1 to 4, and `Swap::begin` the others. Both run at the old owner.
 //!
@@ -41,6 +41,7 @@ use posthorn_session::Session;
 use posthorn_session::swap::{self, SwapContents, SwapTerms};
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::sync::Mutex;
+use tracing::debug;
 
 use crate::host::{BoxThen, Host, Responder, Then};
 use crate::local::LocalConnections;
@@ -125,7 +126,7 @@ impl<H: Host> Swaps<H> {
             let connection = handle.clone();
             let on_named: Responder = Box::new(move |_| this.make_empty_copy(connection, then));
             handle.with(|session, out| session.when_settled(on_named, out));
-        } else if handle.read(Session::lacks_standby) {
+        } else if handle.read(Session::lacks_wanted_standby) {
             // The connection first needs any standby, which the periodic repairs give it.
             then(Err(REVIEW_INTERVAL));
         } else {
@@ -179,6 +180,8 @@ impl<H: Host> Swaps<H> {
         let standby =
             handle.read(|session| if session.wants_standby() { session.standby() } else { None });
         if standby.is_some_and(is_apart) && !is_apart(to) {
+            let reason = "only the present standby is in another zone";
+            debug!(connection = %handle.info.connection, relay = %to, reason, "postponing a swap");
             then(Err(REJECTED_PAUSE));
             return;
         }
@@ -190,6 +193,9 @@ impl<H: Host> Swaps<H> {
             if handle.read(Session::standby) == Some(to) {
                 self.make_empty_copy(handle, then);
             } else {
+                let connection = handle.info.connection;
+                let reason = "the relay has not become the standby";
+                debug!(%connection, relay = %to, reason, "postponing a swap");
                 then(Err(REJECTED_PAUSE));
             }
         };
@@ -317,6 +323,9 @@ impl<H: Host> Swap<H> {
             Some(contents)
         });
         let Some(contents) = begun else { return Some(self) };
+        let connection = handle.info.connection;
+        let reason = "the standby relays its client";
+        debug!(%connection, standby = %self.terms.to, reason, "swapping a connection");
 
         if let Some((copy, contents)) = self.copy.as_ref().zip(contents) {
             let filled = copy.with(|session, _| contents.fill(now, session));
@@ -330,6 +339,7 @@ impl<H: Host> Swap<H> {
     /// Step 7. Returns whether the connection has moved.
     fn finish(self) -> bool {
         let has_moved = self.handle.has_moved();
+        debug!(connection = %self.handle.info.connection, has_moved, "a swap has ended");
         if has_moved {
             // End the connection first, because `on_swapped` may promote the copy to a connection
             // with the same ID.
