@@ -5,10 +5,10 @@
 //! connections can never prevent the log, a snapshot or a reload from opening a file.
 
 use std::io;
-use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
+use posthorn_types::backoff::Backoff;
 use tracing::{info, warn};
 
 /// The files reserved for the log, snapshots, reloads, access logs, listeners and the runtime. If
@@ -28,8 +28,7 @@ pub const BACKENDS_MAX: u64 = 16_384;
 /// enough for a small node.
 const SMALL_SHARE: u64 = 256;
 
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::from_millis(10, 1000);
 
 /// The number of connections that each part of the node may have open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,11 +42,11 @@ pub struct Shares {
 
 /// Pauses between attempts that fail because the system lacks files or memory.
 #[derive(Debug)]
-pub struct Backoff {
+pub struct ShortageRetry {
     /// Completes the log message "cannot {task}".
     task: &'static str,
-    /// The last pause. None after a success.
-    last_pause: Option<Duration>,
+    /// The number of failures since the last success.
+    failures: u32,
 }
 
 impl Shares {
@@ -101,34 +100,27 @@ pub fn is_shortage(error: &io::Error) -> bool {
     number.is_some_and(|number| shortages.contains(&number))
 }
 
-impl Backoff {
-    pub fn new(task: &'static str) -> Backoff {
-        Backoff { task, last_pause: None }
+impl ShortageRetry {
+    pub fn new(task: &'static str) -> ShortageRetry {
+        ShortageRetry { task, failures: 0 }
     }
 
     /// Sleeps after a failure, for longer after each consecutive one. Only the first failure in a
     /// row is logged.
     pub async fn wait(&mut self, error: &io::Error) {
-        tokio::time::sleep(self.next_pause(error)).await;
+        if self.failures == 0 {
+            warn!(%error, "cannot {}: retrying until it succeeds", self.task);
+        }
+        let pause = BACKOFF.pause(self.failures);
+        self.failures += 1;
+        tokio::time::sleep(pause).await;
     }
 
     /// Resets the pause, and logs the recovery if there were failures.
     pub fn on_success(&mut self) {
-        if self.last_pause.take().is_some() {
+        if std::mem::take(&mut self.failures) > 0 {
             info!("can {} again", self.task);
         }
-    }
-
-    fn next_pause(&mut self, error: &io::Error) -> Duration {
-        let pause = match self.last_pause {
-            None => {
-                warn!(%error, "cannot {}: retrying until it succeeds", self.task);
-                PAUSE_MIN
-            }
-            Some(last) => (last * 2).min(PAUSE_MAX),
-        };
-        self.last_pause = Some(pause);
-        pause
     }
 }
 
@@ -150,14 +142,13 @@ mod tests {
         }
     }
 
-    #[test]
-    fn pauses_grow_to_a_limit_and_restart_after_a_success() {
-        let mut backoff = Backoff::new("test");
-        let error = io::Error::other("no files left");
-        let pauses: Vec<_> = (0..9).map(|_| backoff.next_pause(&error).as_millis()).collect();
-        assert_eq!(pauses, [10, 20, 40, 80, 160, 320, 640, 1000, 1000]);
-        backoff.on_success();
-        assert_eq!(backoff.next_pause(&error), PAUSE_MIN);
+    #[tokio::test]
+    async fn a_success_resets_the_pauses() {
+        let mut retry = ShortageRetry::new("test");
+        retry.wait(&io::Error::other("no files left")).await;
+        assert_eq!(retry.failures, 1);
+        retry.on_success();
+        assert_eq!(retry.failures, 0);
     }
 
     #[test]

@@ -6,18 +6,15 @@
 //! 1. `admission` applies the listener's limits, and gives the socket its *permits*. These are
 //!    guards that count it towards the limits until they are dropped.
 //! 2. `proxy_protocol` reads a load balancer's header, and this file performs the TLS handshake.
-//! 3. `handshake` reads the HTTP request, authorizes the client, and responds.
-//! 4. `task` reads and writes the socket of the open connection.
-//!
-//! A *hub* is an endpoint for client libraries that speak the protocols of Azure Web PubSub. Its
-//! *reliable* clients may lose their socket, and *resume* their connection on a new one (`resume`).
-//! Until then, the connection is *suspended* (`suspension`). If the client reconnects to a node
-//! that does not own the connection, that node *relays* its bytes to the owner (`relay`).
+//! 3. `http` reads the request, and `client_kind` decides what kind of client has sent it.
+//! 4. `handshake` authorizes the client, and responds.
+//! 5. `task` reads and writes the socket of the open connection.
 
 mod admission;
+mod client_info;
+mod client_kind;
 mod connect_options;
 mod crowded;
-mod early_rejection;
 mod event_stream;
 #[doc(hidden)]
 pub mod fuzz;
@@ -25,6 +22,7 @@ mod guard;
 mod handshake;
 mod handshake_span;
 mod http;
+mod hub_handshake;
 mod invalid_handshake;
 mod js_library;
 mod limits;
@@ -32,6 +30,7 @@ mod lingering_close;
 mod memory_listener;
 mod permits;
 mod proxy_protocol;
+mod rejections;
 mod relay;
 mod request;
 mod response;
@@ -44,39 +43,29 @@ mod transport;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use posthorn_api::EdgeCalls;
 use posthorn_api_gateway::proxies::Proxies;
-use posthorn_base::descriptors::Backoff;
+use posthorn_base::descriptors::ShortageRetry;
 use posthorn_base::probed::probed;
 use posthorn_config::node::{CompressionSetting, EdgeSettings};
-use posthorn_connection::Connection;
 use posthorn_connection::compression::DeflateParameters;
 use posthorn_engine::entry_points::balancer::Balancer;
 use posthorn_engine::entry_points::{Engine, tls_failures};
-use posthorn_fabric::PeerStream;
 use posthorn_telemetry::{Refused, TlsListener};
 use posthorn_tls::{ServerTls, TlsStream, begins_with_tls};
-use posthorn_types::probe::Probe;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tracing::Instrument as _;
 
 use crate::admission::ListenerAdmission;
-use crate::guard::ConnectionGuard;
-use crate::limits::ClientKindLimits;
+use crate::limits::LimitsByKind;
 #[doc(hidden)]
 pub use crate::memory_listener::MemoryListener;
 use crate::permits::Permits;
-use crate::resume::{EstablishedClient, accept_relayed};
-use crate::task::ConnectionTask;
-use crate::transport::Transport;
-use crate::transport::tcp::OverTcp;
+use crate::response::count_rejection;
 
 /// The length of the queue of sockets that wait to be accepted. The kernel lowers it to its own
 /// limit, `net.core.somaxconn` on Linux.
@@ -94,12 +83,7 @@ pub struct Edge {
     tls: Option<Arc<ServerTls>>,
     /// Whether plain text is accepted in addition to TLS.
     accepts_plain_text: bool,
-    /// The limits for WebSocket clients that do not connect to a hub.
-    plain_websocket_limits: ClientKindLimits,
-    /// The limits for clients of hubs.
-    hub_limits: ClientKindLimits,
-    /// The limits for clients that receive server-sent events.
-    event_stream_limits: ClientKindLimits,
+    limits: LimitsByKind,
     compression: CompressionSetting,
     admission: ListenerAdmission,
     /// Evens out the number of clients between the nodes. `None` without `edge.balance`.
@@ -142,9 +126,7 @@ impl Edge {
             engine,
             tls,
             accepts_plain_text: settings.insecure,
-            plain_websocket_limits: ClientKindLimits::new(settings),
-            hub_limits: ClientKindLimits::new(&settings.for_hubs()),
-            event_stream_limits: ClientKindLimits::new(&settings.for_events()),
+            limits: LimitsByKind::new(settings),
             compression: settings.compression,
             proxies: settings.trusted_proxies.clone(),
             has_proxy_protocol: settings.proxy_protocol,
@@ -155,11 +137,6 @@ impl Edge {
     /// Replaces the limits that apply until a connection is open.
     pub fn set_limits(&self, settings: &EdgeSettings) {
         self.admission.set_limits(settings);
-    }
-
-    /// Returns the limits for a WebSocket client, which depend on whether it connects to a hub.
-    fn limits(&self, is_of_hub: bool) -> &ClientKindLimits {
-        if is_of_hub { &self.hub_limits } else { &self.plain_websocket_limits }
     }
 
     /// Negotiates compression from the extensions that a client offers. Returns `None` if its
@@ -188,36 +165,23 @@ impl Edge {
         for _ in 0..workers.div_ceil(WORKERS_PER_ACCEPTOR) {
             let acceptor = self.clone().accept_all(listener.clone(), tasks.clone(), stop.clone());
             acceptors.spawn(probed(acceptor));
+            let from_nodes = resume::accept_from_nodes(self.clone(), tasks.clone(), stop.clone());
+            acceptors.spawn(probed(from_nodes));
         }
         acceptors.join_all().await;
     }
 
-    /// Accepts sockets until `stop` is cancelled. Also starts the tasks for clients that other
-    /// nodes relay, and for connections that this node has taken over from another node. Those
-    /// connections have no socket yet, so they begin as suspended.
+    /// Accepts sockets until `stop` is cancelled.
     async fn accept_all(
         self: Arc<Edge>,
         listener: Arc<TcpListener>,
         tasks: TaskTracker,
         stop: CancellationToken,
     ) {
-        let mut backoff = Backoff::new("accept clients");
+        let mut backoff = ShortageRetry::new("accept clients");
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
-                Some(stream) = self.engine.returning.relayed() => {
-                    self.clone().accept_relayed(stream, &tasks);
-                    continue;
-                }
-                Some((handle, stage_permit)) = self.engine.clients.taken_over() => {
-                    let now = std::time::Instant::now();
-                    let limits = self.hub_limits.connection.clone();
-                    let lifetime_max = self.hub_limits.random_lifetime();
-                    let connection = Connection::taken_over(now, limits, lifetime_max);
-                    let guard = ConnectionGuard::resumed(connection, self.engine.clone(), handle);
-                    tasks.spawn(probed(suspension::wait(guard, stage_permit)));
-                    continue;
-                }
                 () = stop.cancelled() => return,
             };
 
@@ -265,7 +229,7 @@ impl Edge {
             let read = tokio::time::timeout_at(deadline, proxy_protocol::read(&mut stream, peer));
             match read.await.unwrap_or(Err(Refused::TimedOut)) {
                 Ok(peer) => self.spawn_handshake(stream, peer, deadline, &tracker, permits),
-                Err(reason) => self.engine.metrics().edge.refused.at(reason).increment(1),
+                Err(reason) => count_rejection(&self.engine, reason, None),
             }
         });
     }
@@ -273,7 +237,7 @@ impl Edge {
     /// Acquires the permits for a new socket. If there are none, it counts the rejection.
     fn acquire_permits(&self, address: SocketAddr) -> Result<Permits, Refused> {
         let permits = self.admission.acquire_permits(address.ip(), &self.proxies);
-        permits.inspect_err(|reason| self.engine.metrics().edge.refused.at(*reason).increment(1))
+        permits.inspect_err(|reason| count_rejection(&self.engine, *reason, None))
     }
 
     /// Returns the time by which a new socket must have sent its request.
@@ -307,7 +271,7 @@ impl Edge {
                             return;
                         }
                         Err(_) => {
-                            self.engine.metrics().edge.refused.at(Refused::TimedOut).increment(1);
+                            count_rejection(&self.engine, Refused::TimedOut, None);
                             return;
                         }
                     }
@@ -320,94 +284,6 @@ impl Edge {
             })),
         };
     }
-
-    /// Performs the HTTP handshake. If it opens a connection, this starts the task that serves it.
-    async fn open_connection<S>(
-        self: Arc<Edge>,
-        stream: S,
-        peer: Peer,
-        deadline: Instant,
-        tasks: TaskTracker,
-        permits: Permits,
-    ) where
-        S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-    {
-        match handshake::open(&self, stream, peer, deadline, permits).await {
-            Some(EstablishedClient::Local(opened)) => {
-                let (task, permits) = *opened;
-                spawn_connection(task, permits, &tasks);
-            }
-            Some(EstablishedClient::Events(opened)) => {
-                let (task, permits) = *opened;
-                spawn_connection(task, permits, &tasks);
-            }
-            Some(EstablishedClient::Relayed(relay)) => {
-                tasks.clone().spawn(probed(async move {
-                    // If the connection moves to this node, it continues on the same socket.
-                    if let Some((task, permits)) = relay.run(&self).await {
-                        spawn_connection(task, permits, &tasks);
-                    }
-                }));
-            }
-            // The request has opened no connection, and any response was already sent.
-            None => (),
-        }
-    }
-
-    /// Accepts a client that another node relays, because this node owns the client's connection.
-    fn accept_relayed(self: Arc<Edge>, stream: PeerStream, tasks: &TaskTracker) {
-        let tracker = tasks.clone();
-        tasks.spawn(probed(async move {
-            if let Some((task, permits)) = accept_relayed(&self, stream).await {
-                let span = task.span();
-                tracker.spawn(probed(relay::owner::serve(task, permits)).instrument(span));
-            }
-        }));
-    }
-}
-
-/// Runs an open connection in a new task, which frees the memory that the handshake needed.
-fn spawn_connection<T: Transport>(task: ConnectionTask<T>, permits: Permits, tasks: &TaskTracker) {
-    let span = task.span();
-    let future = serve_connection(task, permits, tasks.clone());
-
-    // Even a disabled span would make the future of every connection larger.
-    if span.is_disabled() {
-        tasks.spawn(future);
-    } else {
-        tasks.spawn(future.instrument(span));
-    }
-}
-
-/// Serves a connection until its socket ends. If the client may resume, the connection then waits
-/// for it in another task.
-///
-/// Every idle connection stores this future. So its rare parts are boxed, and it is not an
-/// `async fn`, because those store their arguments twice.
-fn serve_connection<T: Transport>(
-    mut task: ConnectionTask<T>,
-    permits: Permits,
-    tasks: TaskTracker,
-) -> impl Future<Output = ()> + Send {
-    let Permits { socket, stage, handshake: _, exceeded: _ } = permits;
-    async move {
-        let may_resume = std::future::poll_fn(|cx| poll_probed(&mut task, cx)).await;
-        if may_resume {
-            tasks.spawn(probed(suspension::wait(task.into_guard(), stage)));
-        } else {
-            Box::pin(task.finish()).await;
-            drop((task, stage));
-        }
-        drop(socket);
-    }
-}
-
-/// Polls the task under a [`Probe`], which lets benchmarks measure how long a poll takes. Unlike
-/// [`probed`], this adds nothing to the future of an idle connection. The result says whether the
-/// client may resume.
-fn poll_probed<T: Transport>(task: &mut ConnectionTask<T>, cx: &mut Context<'_>) -> Poll<bool> {
-    let _probe = Probe::poll();
-    task.poll_end(cx)
 }
 
 /// Performs the TLS handshake. Returns `None` if it times out or fails. After a failure, the client
@@ -419,18 +295,17 @@ async fn accept_tls(
     peer: &Peer,
     deadline: Instant,
 ) -> Option<TlsStream<TcpStream>> {
-    let rejections = &edge.engine.metrics().edge.refused;
     match tokio::time::timeout_at(deadline, tls.accept(stream)).await {
         Ok(Ok(stream)) => Some(stream),
         Ok(Err((failure, mut stream))) => {
             let from = peer.address.ip();
             tls_failures::on_handshake_failed(&edge.engine, TlsListener::Edge, from, &failure);
-            rejections.at(Refused::Tls).increment(1);
+            count_rejection(&edge.engine, Refused::Tls, None);
             lingering_close::close(&mut stream).await;
             None
         }
         Err(_) => {
-            rejections.at(Refused::TimedOut).increment(1);
+            count_rejection(&edge.engine, Refused::TimedOut, None);
             None
         }
     }

@@ -22,7 +22,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use posthorn_authorization::callers::CertificateNames;
 use posthorn_base::batch;
-use posthorn_base::descriptors::Backoff;
+use posthorn_base::descriptors::ShortageRetry;
 use posthorn_engine::cells::wire::LINK_PROTOCOL;
 use posthorn_engine::entry_points::tls_failures;
 use posthorn_telemetry::{ConnectionRefused, GaugeGuard, ListenerMetrics, TlsListener};
@@ -139,7 +139,7 @@ impl HttpListener {
     /// earlier, the kernel would reset the connections in the backlog, although they have sent
     /// their requests.
     async fn accept(self: &Arc<HttpListener>, listener: TcpListener) {
-        let mut backoff = Backoff::new("accept callers");
+        let mut backoff = ShortageRetry::new("accept callers");
         // Wait for a socket permit, because a displaced connection may take a moment to close.
         while let Ok(permit) = self.sockets.clone().acquire_owned().await {
             let accepted = tokio::select! {

@@ -16,7 +16,7 @@ use futures_util::{Stream, StreamExt as _};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
-use posthorn_base::descriptors::{Backoff, is_shortage};
+use posthorn_base::descriptors::{ShortageRetry, is_shortage};
 use posthorn_cluster::directory::digests::{DigestHistory, DigestRecorder, ReplicaDigests};
 use posthorn_cluster::directory::{Applied, Directory, DirectoryCommand};
 use posthorn_types::ids::NodeRun;
@@ -127,8 +127,7 @@ impl Replica {
         drop(applied.wait_for(|applied| *applied >= Some(index)).await);
     }
 
-    /// Returns once this replica shows that the run (one lifetime of a node) has joined the
-    /// cluster.
+    /// Returns once this replica shows that the [`NodeRun`] has joined the cluster.
     pub async fn wait_joined(&self, run: NodeRun) {
         let mut epoch = self.watch_epoch();
         while self.read(|directory| directory.latest_incarnation(run.node)) < Some(run.incarnation)
@@ -358,7 +357,7 @@ async fn retry_on_shortage<T: Send + 'static>(
     work: impl Fn() -> Result<T, SnapshotError> + Send + Sync + 'static,
 ) -> io::Result<T> {
     let work = Arc::new(work);
-    let mut backoff = Backoff::new(task);
+    let mut backoff = ShortageRetry::new(task);
     let outcome = loop {
         let attempt = work.clone();
         match tokio::task::spawn_blocking(move || attempt()).await? {

@@ -16,6 +16,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use posthorn_types::backoff::Backoff;
 use posthorn_types::ids::NodeRun;
 
 /// The smallest excess over the mean at which a node starts to shed. A smaller one may be chance.
@@ -32,9 +33,8 @@ const LONG_TRIAL: Duration = Duration::from_secs(30);
 const TRIAL_CLIENTS: u64 = 50;
 /// A trial succeeds if the emptier nodes gain one client for this many that were shed.
 const SHED_PER_GAIN_MAX: u64 = 20;
-/// The first rest. It doubles with each further failed trial, up to `REST_MAX`.
-const REST_MIN: Duration = Duration::from_secs(10);
-const REST_MAX: Duration = Duration::from_secs(600);
+/// The rests after failed trials.
+const RESTS: Backoff = Backoff::from_millis(10_000, 600_000);
 
 /// The settings for balancing.
 #[derive(Debug, Clone, Copy)]
@@ -52,8 +52,7 @@ pub struct BalanceRules {
 pub struct ConnectionCounts {
     /// The connections of this node.
     pub local: u64,
-    /// The connections of each other node that accepts clients, by its run (one lifetime of a
-    /// node).
+    /// The connections of each other node that accepts clients.
     pub others: BTreeMap<NodeRun, u64>,
     /// The connections of nodes that are leaving or have failed. They count towards the mean.
     pub displaced: u64,
@@ -92,8 +91,8 @@ pub struct Balance {
     trial: Trial,
     /// The end of the current rest. It is in the past if the node does not rest.
     rests_until: Instant,
-    /// The length of the rest after the next failed trial.
-    next_rest: Duration,
+    /// The number of trials that have failed in a row.
+    failed_trials: u32,
 }
 
 /// Measures whether the clients that this node sheds arrive at emptier nodes.
@@ -117,7 +116,7 @@ impl Balance {
             close_credit: 0.0,
             trial: Trial::begin(now, &ConnectionCounts::default()),
             rests_until: now,
-            next_rest: REST_MIN,
+            failed_trials: 0,
         }
     }
 
@@ -131,7 +130,7 @@ impl Balance {
             self.others = counts.others.keys().copied().collect();
             // Earlier trials say nothing about the new set of nodes.
             self.rests_until = now;
-            self.next_rest = REST_MIN;
+            self.failed_trials = 0;
         }
         if have_nodes_changed || counts.displaced > 0 || counts.is_troubled {
             self.calm_at = now + self.rules.calm;
@@ -184,13 +183,13 @@ impl Balance {
     /// Applies the outcome of a trial. Returns the length of the rest that begins if it has failed.
     fn on_trial_ended(&mut self, now: Instant, has_helped: bool) -> Option<Duration> {
         if has_helped {
-            self.next_rest = REST_MIN;
+            self.failed_trials = 0;
             self.rests_until = now;
             return None;
         }
 
-        let rest = self.next_rest;
-        self.next_rest = (rest * 2).min(REST_MAX);
+        let rest = RESTS.pause(self.failed_trials);
+        self.failed_trials += 1;
         self.rests_until = now + rest;
         Some(rest)
     }

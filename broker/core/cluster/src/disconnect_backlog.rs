@@ -28,15 +28,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use posthorn_types::backoff::Backoff;
+
 /// Maximum number of calls to one backend in progress.
 pub const CALLS_MAX: usize = 512;
 /// Number of consecutive failures after which a backend counts as down. Only first attempts count:
 /// a healthy backend may fail repeatedly for certain clients.
 pub const FAILURES_MAX: u32 = 32;
-/// Pause after the first failure. It doubles with each further failure.
-pub const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// Upper bound for the pause.
-pub const PAUSE_MAX: Duration = Duration::from_secs(20);
+/// The pauses after failures.
+const BACKOFF: Backoff = Backoff::from_millis(500, 20_000);
 /// The number of ready entries whose age one call of [`Backlog::begin_calls`] checks in a queue.
 const AGE_CHECKS_MAX: usize = 1024;
 
@@ -201,7 +201,7 @@ impl<K: Ord + Clone, T> Backlog<K, T> {
         }
 
         self.failure_sequence += 1;
-        let due = (now + pause(failures, jitter), self.failure_sequence);
+        let due = (now + BACKOFF.pause_with_jitter(failures, jitter), self.failure_sequence);
         let entry = QueuedCall { pending, since, failures: failures + 1 };
         self.queues.entry(backend).or_default().failed.insert(due, entry);
         self.len += 1;
@@ -345,15 +345,11 @@ impl<T> BackendQueue<T> {
             BackendHealth::Probing { probes } => *probes + 1,
             BackendHealth::Down { .. } => return,
         };
-        self.state = BackendHealth::Down { probes, probe_at: now + pause(probes, jitter) };
+        self.state = BackendHealth::Down {
+            probes,
+            probe_at: now + BACKOFF.pause_with_jitter(probes, jitter),
+        };
     }
-}
-
-/// Returns the pause after a call that had failed `failures` times before. Half of it is fixed, the
-/// other half depends on `jitter`.
-fn pause(failures: u32, jitter: u8) -> Duration {
-    let whole = PAUSE_MIN.saturating_mul(1 << failures.min(16)).min(PAUSE_MAX);
-    whole.mul_f64(0.5 + f64::from(jitter) / 512.0)
 }
 
 #[cfg(test)]
@@ -396,7 +392,7 @@ mod tests {
             now = due;
         }
         assert_eq!(pauses[..8], [250, 500, 1000, 2000, 4000, 8000, 10_000, 10_000]);
-        assert!(now >= start + LIMITS.age_max && now < start + LIMITS.age_max + PAUSE_MAX);
+        assert!(now >= start + LIMITS.age_max && now < start + LIMITS.age_max + BACKOFF.max);
         assert_eq!((backlog.take_given_up(), backlog.capacity()), (vec![("chat", 1)], 1000));
     }
 
@@ -429,7 +425,7 @@ mod tests {
             calls.iter().for_each(|call| backlog.on_succeeded(&call.backend));
             now = backlog.poll_timeout().unwrap_or(now);
         }
-        assert!(now < began + Duration::from_secs(60) + 2 * PAUSE_MAX);
+        assert!(now < began + Duration::from_secs(60) + 2 * BACKOFF.max);
         assert_eq!(backlog.take_given_up(), []);
     }
 
@@ -447,7 +443,7 @@ mod tests {
             }
         }
         // Only clients with odd numbers are left, and all their calls fail again.
-        let later = now + PAUSE_MIN;
+        let later = now + BACKOFF.first;
         let repeated = backlog.begin_calls(later, unlimited);
         assert_eq!(repeated.len(), 250);
         repeated.into_iter().for_each(|call| backlog.on_failed(later, 0, call));
@@ -474,7 +470,7 @@ mod tests {
                 }
                 now = backlog.poll_timeout().expect("a call is pending");
             }
-            assert!(now <= ended_at + PAUSE_MAX, "{failing}: {:?}", now - ended_at);
+            assert!(now <= ended_at + BACKOFF.max, "{failing}: {:?}", now - ended_at);
         }
     }
 

@@ -1,5 +1,6 @@
 //! The types that all layers share: IDs, messages, close codes and the data of a connection.
 
+pub mod backoff;
 pub mod close;
 pub mod connect_outcome;
 pub mod connection_info;

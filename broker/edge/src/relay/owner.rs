@@ -9,9 +9,10 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
-use posthorn_engine::entry_points::clients::Swap;
+use posthorn_engine::entry_points::hub_clients::Swap;
 use posthorn_fabric::PeerStream;
 use posthorn_proto::cluster::v1::SocketState;
+use posthorn_types::backoff::Backoff;
 use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
@@ -26,9 +27,8 @@ use crate::transport::websocket::WebSocket;
 /// How long a swap waits for a quiet moment. Only a limited number of swaps are prepared at once,
 /// so other connections may be waiting meanwhile.
 const QUIET_WAIT_MAX: Duration = Duration::from_millis(500);
-/// The bounds of the pause before a swap is retried. The pause doubles with each failed attempt.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(16);
+/// The pauses before a swap is retried.
+const BACKOFF: Backoff = Backoff::from_millis(500, 16_000);
 
 /// The task of a connection whose socket is a stream from the relaying node.
 type RelayedTask = ConnectionTask<WebSocket<PeerStream>>;
@@ -64,6 +64,7 @@ async fn serve_until_swapped(task: &mut RelayedTask) -> RelayEnd {
     let engine = task.guard().engine.clone();
     let handle = task.guard().handle.clone();
     let mut pause = Duration::ZERO;
+    let mut retries = 0;
     loop {
         let prepared = async {
             sleep(pause).await;
@@ -86,7 +87,8 @@ async fn serve_until_swapped(task: &mut RelayedTask) -> RelayEnd {
             // There was no quiet moment in time.
             Err(_) => (),
         }
-        pause = (2 * pause).clamp(PAUSE_MIN, PAUSE_MAX);
+        pause = BACKOFF.pause(retries);
+        retries += 1;
     }
 }
 

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, select_ok};
 use posthorn_telemetry::{GaugeGuard, Label as _, Purpose, RefusalCause};
+use posthorn_types::backoff::Backoff;
 use posthorn_types::ids::{DiskId, NodeId};
 use quinn::{ConnectError, Connection, ConnectionError, Endpoint};
 use tokio::sync::{mpsc, watch};
@@ -42,11 +43,8 @@ use crate::datagrams::planes::Plane;
 use crate::discovery::contacts::Contact;
 use crate::tls::{RejectionSlot, TlsSetupError};
 
-/// The first pause after a failed dial, or after a connection that lasted for less than
-/// `PAUSE_MAX`.
-const PAUSE_MIN: Duration = Duration::from_millis(25);
-/// The longest pause, up to which the pauses double.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The pauses after failed dials, and after connections that were shorter than the longest pause.
+const BACKOFF: Backoff = Backoff::from_millis(25, 1000);
 
 /// Addresses tried per name. Further ones are ignored.
 const ADDRESSES_MAX: usize = 4;
@@ -287,7 +285,7 @@ impl LinkTask {
         while self.dial_requests.try_recv().is_ok() {}
         // Pause after a short-lived connection, so that a peer that keeps closing is not dialed in
         // a tight loop.
-        if since.elapsed() < PAUSE_MAX {
+        if since.elapsed() < BACKOFF.max {
             self.pause(DialError::Lost(error)).await;
             return;
         }
@@ -316,7 +314,9 @@ impl LinkTask {
     /// Publishes the error, and waits before the next attempt. The pause ends early if another
     /// process or address of the peer is seen.
     async fn pause(&mut self, error: DialError) {
-        let until = Instant::now() + backoff(self.failures, random_number());
+        // Jitter keeps nodes that failed together from retrying together.
+        let [jitter, ..] = getrandom::u32().unwrap_or(0).to_le_bytes();
+        let until = Instant::now() + BACKOFF.pause_with_jitter(self.failures, jitter);
         self.failures = self.failures.saturating_add(1);
         self.state.send_replace(LinkState::Failed { error, until });
         tokio::select! {
@@ -566,34 +566,5 @@ fn from_connection(error: &ConnectionError) -> DialError {
         | ConnectionError::VersionMismatch
         | ConnectionError::Reset
         | ConnectionError::CidsExhausted => DialError::Lost(error.to_string()),
-    }
-}
-
-/// Returns the pause after this many consecutive failures. It doubles with each failure, up to a
-/// maximum. Jitter from the number `random` shortens it by up to half, so that nodes that failed
-/// together do not retry together.
-fn backoff(failures: u32, random: u64) -> Duration {
-    let longest = PAUSE_MIN.saturating_mul(1 << failures.min(16)).min(PAUSE_MAX);
-    let extra_permille = u32::try_from(random % 501).unwrap_or(0);
-    longest * (500 + extra_permille) / 1000
-}
-
-/// Returns a random number for jitter. If the system has none, returns 0, and all pauses have their
-/// shortest length.
-fn random_number() -> u64 {
-    getrandom::u64().unwrap_or(0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pauses_double_up_to_a_maximum_and_jitter_shortens_them() {
-        for (failures, longest_ms) in [(0, 25), (1, 50), (5, 800), (6, 1000), (u32::MAX, 1000)] {
-            let longest = Duration::from_millis(longest_ms);
-            assert_eq!(backoff(failures, 500), longest);
-            assert_eq!(backoff(failures, 0), longest / 2);
-        }
     }
 }

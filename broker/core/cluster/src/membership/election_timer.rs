@@ -9,6 +9,8 @@
 
 use std::time::{Duration, Instant};
 
+use posthorn_types::backoff::Backoff;
+
 /// How long a late heartbeat keeps extending the timeout.
 const MEMORY: Duration = Duration::from_secs(10);
 /// The longest wait, in timeouts. With the default settings, an election still fits into a lease
@@ -92,14 +94,13 @@ impl ElectionTimer {
 
     /// Returns the current timeout, without jitter.
     fn current_timeout(&self) -> Duration {
+        let max = self.timeout * TIMEOUTS_MAX;
         let base = match self.state {
             VoterState::Following { .. } => self.timeout,
-            VoterState::Electing { votes } => {
-                (self.timeout / 2).saturating_mul(2_u32.saturating_pow(votes))
-            }
+            VoterState::Electing { votes } => Backoff { first: self.timeout / 2, max }.pause(votes),
         };
         // Allow for twice the longest recent gap between the leader's requests, plus a margin.
-        base.max(self.longest_gap * 2 + self.timeout / 2).min(self.timeout * TIMEOUTS_MAX)
+        base.max(self.longest_gap * 2 + self.timeout / 2).min(max)
     }
 }
 

@@ -9,6 +9,8 @@
 
 use std::time::Duration;
 
+use posthorn_types::backoff::Backoff;
+
 /// Up to this many members, nodes ask at full speed.
 const SMALL_CLUSTER_MAX: u32 = 5;
 /// Up to this many nodes, a node that publishes may ask all of them for a publisher lease, and a
@@ -28,7 +30,8 @@ impl Pacing {
     /// Returns the pause after a number of failures in a row. It begins with `shortest` and
     /// doubles, up to a limit that grows with the cluster.
     pub fn after_failures(self, shortest: Duration, failures: u32) -> Duration {
-        shortest * 2_u32.saturating_pow(failures.saturating_sub(1)).min(self.excess() + 1)
+        let backoff = Backoff { first: shortest, max: shortest * (self.excess() + 1) };
+        backoff.pause(failures.saturating_sub(1))
     }
 
     /// Returns the time to add to an interval, and to wait before the first request. It is zero in

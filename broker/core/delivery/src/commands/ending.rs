@@ -28,6 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_session::Session;
+use posthorn_types::backoff::Backoff;
 use posthorn_types::message::command::ConnectionChange;
 use posthorn_types::message::history::Position;
 use posthorn_types::message::topic::{Audience, Topic};
@@ -45,9 +46,8 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long step 2 waits for other cells. There must be a limit, because a ban must close its
 /// clients however slow the link to a cell is. The limit is long enough for a link to fail over.
 const PULL_MAX: Duration = Duration::from_secs(7);
-/// The first and the longest pause between two polls of step 4.
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(64);
+/// The pauses between the polls of step 4.
+const BACKOFF: Backoff = Backoff::from_millis(2, 64);
 
 /// A removal from groups or a close that must wait for the client's last messages.
 pub(super) struct DeferredChange<H: Host> {
@@ -166,7 +166,7 @@ impl<H: Host> DeferredChange<H> {
         let histories = std::mem::take(&mut self.histories);
         newest.find(&self.handle.clone(), histories, move |positions| {
             let deadline = self.handle.host().now() + WAIT_MAX;
-            self.wait_for_client(positions, deadline, PAUSE_MIN, then);
+            self.wait_for_client(positions, deadline, 0, then);
         });
     }
 
@@ -175,7 +175,7 @@ impl<H: Host> DeferredChange<H> {
         self,
         positions: Vec<Position>,
         deadline: Instant,
-        pause: Duration,
+        retries: u32,
         then: BoxThen<Vec<Position>>,
     ) {
         let host = self.handle.host().clone();
@@ -195,8 +195,8 @@ impl<H: Host> DeferredChange<H> {
             then(positions);
             return;
         }
-        host.after(pause, move || {
-            self.wait_for_client(positions, deadline, PAUSE_MAX.min(pause * 2), then);
+        host.after(BACKOFF.pause(retries), move || {
+            self.wait_for_client(positions, deadline, retries + 1, then);
         });
     }
 

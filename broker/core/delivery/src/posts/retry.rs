@@ -16,24 +16,24 @@
 
 use std::time::{Duration, Instant};
 
+use posthorn_types::backoff::Backoff;
 use posthorn_types::message::outcome::DeliverError;
 
 /// How long a call repeats its command.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(1);
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(125);
+const BACKOFF: Backoff = Backoff::from_millis(2, 125);
 
 /// Exponential backoff for one call to a connection that may be moving.
 #[derive(Debug)]
 pub struct Retry {
     ends_at: Instant,
-    next_pause: Duration,
+    pauses: u32,
 }
 
 impl Retry {
     /// Starts the backoff before the first attempt of a call with this deadline.
     pub fn new(now: Instant, deadline: Instant) -> Retry {
-        Retry { ends_at: deadline.min(now + RETRY_TIME_MAX), next_pause: FIRST_PAUSE }
+        Retry { ends_at: deadline.min(now + RETRY_TIME_MAX), pauses: 0 }
     }
 
     /// Whether a move can cause this error. The command was then certainly not delivered.
@@ -46,12 +46,12 @@ impl Retry {
 
     /// Returns the pause before the next attempt, or `None` if the call must give up.
     pub fn next_pause(&mut self, now: Instant) -> Option<Duration> {
-        let pause = self.next_pause;
+        let pause = BACKOFF.pause(self.pauses);
         // Leave the last attempt as much time as its pause.
         if now + 2 * pause >= self.ends_at {
             return None;
         }
-        self.next_pause = (2 * pause).min(PAUSE_MAX);
+        self.pauses += 1;
         Some(pause)
     }
 }

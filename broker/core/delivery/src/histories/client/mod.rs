@@ -52,7 +52,7 @@ use prost::Message as _;
 use crate::cells::calls::Cells;
 use crate::histories::client::catch_up::CatchUp;
 use crate::histories::client::placement::PartitionCandidates;
-use crate::histories::client::primaries::{PAUSE_MAX, PAUSE_MIN, Primaries};
+use crate::histories::client::primaries::{BACKOFF, Primaries};
 use crate::histories::rules::HistoryRules;
 use crate::host::{BoxThen, Host, Then};
 use crate::peers::Peers;
@@ -143,7 +143,7 @@ impl<H: Host> HistoryClient<H> {
     }
 
     /// Publishes to a topic with a history. `client_run` is `None` unless a client publishes. Then
-    /// it is the *run* (one lifetime of this node) to which the client is connected.
+    /// it is the [`NodeRun`] to which the client is connected.
     pub(crate) fn append(
         self: &Arc<Self>,
         request: &AudienceRequest,
@@ -226,7 +226,7 @@ impl<H: Host> HistoryClient<H> {
         drop(queues);
 
         if is_first {
-            self.clone().send_appends(topic.clone(), retention, PAUSE_MIN);
+            self.clone().send_appends(topic.clone(), retention, 0);
         }
     }
 
@@ -300,8 +300,8 @@ impl<H: Host> HistoryClient<H> {
     }
 
     /// Sends the queued messages of a topic to its primary, one batch at a time, until none is
-    /// left. `pause` is the wait before a failed batch is repeated.
-    fn send_appends(self: Arc<Self>, topic: Topic, retention: Retention, pause: Duration) {
+    /// left. `retries` counts the failed attempts in a row.
+    fn send_appends(self: Arc<Self>, topic: Topic, retention: Retention, retries: u32) {
         let (mut batch, expired) = self.appends.take(&topic, self.host.now());
         for PendingAppend { may_have_arrived, then, .. } in expired {
             let error =
@@ -324,7 +324,7 @@ impl<H: Host> HistoryClient<H> {
                 }
                 let may_have_arrived = false;
                 self.appends.put_back(&topic, batch, may_have_arrived);
-                self.send_appends(topic, retention, pause);
+                self.send_appends(topic, retention, retries);
             });
             return;
         }
@@ -334,7 +334,7 @@ impl<H: Host> HistoryClient<H> {
         let entries = batch.iter().map(|append| append.entry.clone()).collect();
         let call = Call { topic: (&topic).into(), retention, entries, ..Call::default() };
         self.primaries.clone().call_once(&topic.clone(), call, move |reply| {
-            self.on_batch_response(topic, retention, pause, batch, reply);
+            self.on_batch_response(topic, retention, retries, batch, reply);
         });
     }
 
@@ -344,7 +344,7 @@ impl<H: Host> HistoryClient<H> {
         self: Arc<Self>,
         topic: Topic,
         retention: Retention,
-        pause: Duration,
+        retries: u32,
         batch: Vec<PendingAppend>,
         response: Result<Reply, DeliverError>,
     ) {
@@ -368,14 +368,13 @@ impl<H: Host> HistoryClient<H> {
                 // Only `NO_PRIMARY` is taken as proof that the batch was not stored.
                 let may_have_arrived = failed.err() != Some(DeliverError::NO_PRIMARY);
                 self.appends.put_back(&topic, batch, may_have_arrived);
-                let next_pause = PAUSE_MAX.min(pause * 2);
-                self.host
-                    .clone()
-                    .after(pause, move || self.send_appends(topic, retention, next_pause));
+                let host = self.host.clone();
+                let retry = move || self.send_appends(topic, retention, retries + 1);
+                host.after(BACKOFF.pause(retries), retry);
                 return;
             }
         }
-        self.send_appends(topic, retention, PAUSE_MIN);
+        self.send_appends(topic, retention, 0);
     }
 
     /// Reads at most `messages_max` messages, and fewer if they are large.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_cluster::directory::assignments::{Assignment, partition_of};
+use posthorn_types::backoff::Backoff;
 use posthorn_types::message::history::{HistoryError, Retention};
 use posthorn_types::message::outcome::{DeliverError, PostError};
 use posthorn_types::message::topic::Topic;
@@ -22,9 +23,8 @@ use crate::peers::Peers;
 use crate::peers::rpc::{Call, Reply, Rpc, Verdict};
 use crate::settings::{CHANGE_TIMEOUT, fan_out_time};
 
-/// The first pause before a call is repeated. It doubles up to `PAUSE_MAX`.
-pub(super) const PAUSE_MIN: Duration = Duration::from_millis(2);
-pub(super) const PAUSE_MAX: Duration = Duration::from_millis(64);
+/// The pauses before a call is repeated.
+pub(super) const BACKOFF: Backoff = Backoff::from_millis(2, 64);
 /// How long a read that fails is repeated. This is longer than it takes to change a primary. A read
 /// that is only waiting for its response is not given up.
 pub(super) const READ_RETRY_TIME_MAX: Duration = Duration::from_secs(2);
@@ -47,16 +47,16 @@ impl<H: Host> Primaries<H> {
         deadline: Instant,
         then: impl Then<Result<Reply, DeliverError>>,
     ) {
-        self.clone().attempt_until(topic, call, deadline, PAUSE_MIN, Box::new(then));
+        self.clone().attempt_until(topic, call, deadline, 0, Box::new(then));
     }
 
-    /// Makes one attempt of `call_until`, and schedules the next one after `pause` if it fails.
+    /// Makes one attempt of `call_until`, and schedules the next one if it fails.
     fn attempt_until(
         self: Arc<Self>,
         topic: Topic,
         call: Call,
         deadline: Instant,
-        pause: Duration,
+        retries: u32,
         then: BoxThen<Result<Reply, DeliverError>>,
     ) {
         // The *retention* says how much the history keeps. It comes from the topic's rule in the
@@ -81,11 +81,10 @@ impl<H: Host> Primaries<H> {
             // Never repeat a deletion that may have succeeded. It could delete later messages.
             Err(DeliverError::Unknown) if call.deletes => then(reply),
             Err(DeliverError::NO_PRIMARY | DeliverError::Unknown)
-                if self.host.now() + pause < deadline =>
+                if self.host.now() + BACKOFF.pause(retries) < deadline =>
             {
-                let next_pause = PAUSE_MAX.min(pause * 2);
-                self.host.clone().after(pause, move || {
-                    self.attempt_until(topic, call, deadline, next_pause, then);
+                self.host.clone().after(BACKOFF.pause(retries), move || {
+                    self.attempt_until(topic, call, deadline, retries + 1, then);
                 });
             }
             reply => then(reply),

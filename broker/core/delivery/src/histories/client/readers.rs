@@ -23,6 +23,7 @@ use posthorn_session::Session;
 use posthorn_session::histories::follows::ReaderId;
 use posthorn_session::histories::page::{Page, PageRead, ReaderStep, WantedPage};
 use posthorn_session::messages::outgoing::{Encodings, Outgoing};
+use posthorn_types::backoff::Backoff;
 use posthorn_types::message::outcome::{CommandOutcome, DeliverError, Outcome};
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
 use posthorn_types::sync::Mutex;
@@ -37,10 +38,8 @@ use crate::tally::Tally;
 /// The most reads that this node has in flight.
 const READS_IN_FLIGHT_MAX: usize = 64;
 const PAGE_MESSAGES_MAX: u32 = 500;
-/// The first pause before a waiting reader checks again whether its client can take more. It
-/// doubles up to `WAIT_MAX`.
-const WAIT_MIN: Duration = Duration::from_millis(5);
-const WAIT_MAX: Duration = Duration::from_millis(320);
+/// The pauses before a waiting reader checks again whether its client can take more.
+const BACKOFF: Backoff = Backoff::from_millis(5, 320);
 /// How many bytes of a history a slow client's waitlist keeps. The client gets these messages even
 /// if it is then removed from the group, or if they expire from a short history.
 const WAITLIST_BYTES: usize = 256 * 1024;
@@ -219,16 +218,16 @@ impl<H: Host> Readers<H> {
         topic: &Topic,
         readers: impl IntoIterator<Item = HistoryReader<H>>,
     ) {
-        self.read_or_wait(topic, readers, WAIT_MIN);
+        self.read_or_wait(topic, readers, 0);
     }
 
     /// Queues a read for each reader whose session wants a page. The readers that must wait share a
-    /// timer, and try again after `pause`.
+    /// timer, and try again after a pause.
     fn read_or_wait(
         self: &Arc<Self>,
         topic: &Topic,
         readers: impl IntoIterator<Item = HistoryReader<H>>,
-        pause: Duration,
+        retries: u32,
     ) {
         let topic_id = topic.id();
         let now = self.host.now();
@@ -263,8 +262,8 @@ impl<H: Host> Readers<H> {
         if !postponed.is_empty() {
             let this = self.clone();
             let topic = topic.clone();
-            let next_pause = WAIT_MAX.min(pause * 2);
-            self.host.after(pause, move || this.read_or_wait(&topic, postponed, next_pause));
+            let retry = move || this.read_or_wait(&topic, postponed, retries + 1);
+            self.host.after(BACKOFF.pause(retries), retry);
         }
         self.send_reads();
     }
@@ -422,7 +421,7 @@ impl<H: Host> Readers<H> {
         reader: HistoryReader<H>,
         progress: Option<(u64, usize)>,
     ) {
-        self.host.clone().after(WAIT_MAX, move || {
+        self.host.clone().after(BACKOFF.max, move || {
             let may_continue = |session: &Session<_>| {
                 progress.is_none()
                     || session.progress() != progress
