@@ -1,7 +1,8 @@
 //! Counts connections, bytes and other things, and rejects what exceeds a maximum.
 //!
 //! The caller passes the maximum, so a reload can change it while permits exist. Callers that wait
-//! for a permit use Tokio's `Semaphore` instead.
+//! for a permit use Tokio's `Semaphore` instead, or a `Backlog` in `core/delivery`. The types in
+//! `core/types/limits` have no single maximum: each divides a resource by its own rule.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

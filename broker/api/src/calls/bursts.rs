@@ -11,7 +11,8 @@ pub(crate) struct PublishBursts {
     in_progress: AtomicUsize,
 }
 
-/// A guard that counts one publish as in progress until it is dropped.
+/// A guard that counts one publish as in progress until it is dropped. Unlike a `CountPermit`, it
+/// borrows its counter, which saves two atomic operations.
 pub(crate) struct PublishInProgress<'b>(&'b PublishBursts);
 
 impl PublishBursts {

@@ -7,14 +7,12 @@
 //! * An export takes a blocking thread until its caller has read it. Each principal has at most one
 //!   at a time, so none can keep another from taking a backup.
 
-use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use parking_lot::Mutex;
+use posthorn_base::count_limit::CountPermit;
 use posthorn_engine::deployments::export::ExportSource;
 use posthorn_proto::v1::ExportDeploymentsResponse;
 use serde_json::value::RawValue;
@@ -33,42 +31,17 @@ const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// An export ends if its caller reads nothing for this long.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// The names of the principals whose export is in progress.
-#[derive(Default, Clone)]
-pub(crate) struct RunningExports(Arc<Mutex<BTreeSet<String>>>);
-
-/// A principal's entry in [`RunningExports`], which is removed when this is dropped.
-pub(super) struct ExportPermit {
-    running: RunningExports,
-    principal: String,
-}
-
 /// Sends the bytes that are written to it as responses. It blocks while the caller is behind.
 struct ChunkSender {
     queue: mpsc::Sender<Result<ExportDeploymentsResponse, Status>>,
     runtime: Handle,
 }
 
-impl RunningExports {
-    pub(super) fn acquire(&self, principal: &str) -> Result<ExportPermit, Status> {
-        if !self.0.lock().insert(principal.to_owned()) {
-            return Err(busy("this node is sending another export to the same principal"));
-        }
-        Ok(ExportPermit { running: self.clone(), principal: principal.to_owned() })
-    }
-}
-
-impl Drop for ExportPermit {
-    fn drop(&mut self) {
-        self.running.0.lock().remove(&self.principal);
-    }
-}
-
 /// Returns the responses with the part of `source` that the caller may read.
 pub(super) fn stream(
     source: ExportSource,
     access: DeploymentAccess,
-    permit: ExportPermit,
+    permit: CountPermit,
 ) -> Responses<ExportDeploymentsResponse> {
     let (queue, responses) = mpsc::channel(2);
     let sender = ChunkSender { queue, runtime: Handle::current() };

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::address::DEFAULT_STAGE;
 use posthorn_base::clock::epoch_ms;
+use posthorn_base::count_limit::KeyedCountLimit;
 use posthorn_base::ids;
 use posthorn_cluster::deployments::restore::PLACEHOLDER_STAGE;
 use posthorn_cluster::deployments::{
@@ -44,7 +45,6 @@ use crate::checks::grpc_status::{ApiError, BadRequest};
 use crate::checks::inputs::fields::{TIMEOUT_MAX, request_deadline};
 use crate::services::bans;
 use crate::services::deployments::access::DeploymentAccess;
-use crate::services::deployments::export::RunningExports;
 use crate::services::deployments::replies::to_status;
 use crate::services::grpc_service::grpc_service;
 
@@ -59,7 +59,8 @@ const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(500);
 pub(crate) struct DeploymentApi {
     operator: Arc<Operator>,
     engine: Arc<Engine>,
-    exports: RunningExports,
+    /// The exports in progress, by principal.
+    exports: Arc<KeyedCountLimit<String>>,
 }
 
 grpc_service! {
@@ -76,7 +77,7 @@ grpc_service! {
 
 impl DeploymentApi {
     pub(crate) fn new(operator: Arc<Operator>, engine: Arc<Engine>) -> DeploymentApi {
-        DeploymentApi { operator, engine, exports: RunningExports::default() }
+        DeploymentApi { operator, engine, exports: Arc::default() }
     }
 
     async fn deploy(
@@ -212,7 +213,9 @@ impl DeploymentApi {
         request: Request<v1::ExportDeploymentsRequest>,
     ) -> Result<Response<Responses<v1::ExportDeploymentsResponse>>, Status> {
         let access = self.access(&request)?;
-        let permit = self.exports.acquire(access.caller.name())?;
+        let Some(permit) = self.exports.enter(access.caller.name().to_owned(), Some(1)) else {
+            return Err(export::busy("this node is sending another export to the same principal"));
+        };
         let source = if request.get_ref().stale {
             let source = self.deployer().stale_export_source().await;
             source.map_err(|error| export::busy(&format!("cannot read the log: {error}")))?
