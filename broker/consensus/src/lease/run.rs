@@ -1,9 +1,9 @@
 //! Keeps a run of this node alive in the cluster, by performing the actions that [`RunLifecycle`]
 //! returns.
 //!
-//! A *run* is one lifetime of the node in the cluster. It may act while it has a *lease*, which it
-//! renews with heartbeats (*beats*) to the leader. When it is evicted, it is *fenced*: everything
-//! that it owned is closed, and a new run begins.
+//! A [`NodeRun`] may act while it has a *lease*, which it renews with heartbeats (*beats*) to the
+//! leader. When it is evicted, it is *fenced*: everything that it owned is closed, and a new run
+//! begins.
 //!
 //! The *directory* is the state that Raft replicates, and lists the current runs. The *replica* is
 //! this node's copy of it.
@@ -25,7 +25,7 @@ use posthorn_proto::cluster::v1::BeatRequest;
 use posthorn_telemetry::load::{Load, grid};
 use posthorn_types::ids::{DiskId, NodeRun};
 use tokio::sync::{mpsc, oneshot};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::directory::registrar::Registrar;
 use crate::lease::state::LeaseState;
@@ -226,7 +226,10 @@ impl RunHolder {
         match remedy {
             // In an idle cluster, the lag can only be measured after a change is proposed.
             Some(LagRemedy::Probe) => self.registrar.probe(run),
-            Some(LagRemedy::GiveUp) => self.run_lifecycle.on_evicted(run),
+            Some(LagRemedy::GiveUp) => {
+                debug!(%run, reason = "its replica is behind for too long", "evicting this node");
+                self.run_lifecycle.on_evicted(run);
+            }
             None => (),
         }
     }

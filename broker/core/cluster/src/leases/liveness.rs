@@ -1,10 +1,10 @@
 //! Failure detection by the leader, and the lease that limits how long a run may act without the
 //! leader.
 //!
-//! A *run* is one lifetime of a node. It sends regular heartbeats (*beats*) to the leader. If they
-//! stop, the leader *evicts* the run, and other nodes take over its work. The run must have stopped
-//! acting by then, even if it cannot reach anyone. So it acts only while it has a *lease*, which
-//! each acknowledged heartbeat renews.
+//! A [`NodeRun`] sends regular heartbeats (*beats*) to the leader. If they stop, the leader
+//! *evicts* the run, and other nodes take over its work. The run must have stopped acting by then,
+//! even if it cannot reach anyone. So it acts only while it has a *lease*, which each acknowledged
+//! heartbeat renews.
 //!
 //! A run stops acting `lease_max` after it *sent* its last acknowledged heartbeat. The leader
 //! evicts it `node_timeout` after it *received* that heartbeat. Since `lease_max < node_timeout`,
@@ -23,6 +23,7 @@ use std::ops::Add;
 use std::time::Duration;
 
 use posthorn_types::ids::NodeRun;
+use tracing::debug;
 
 use crate::membership::zones::Zones;
 
@@ -130,13 +131,20 @@ impl FailureDetector {
             && late_count * 100 > self.runs.len() * MANY_PERCENT
             && !zones.is_one_of_several(late_nodes);
 
-        for silence in self.runs.values_mut() {
+        for (run, silence) in &mut self.runs {
             // `is_one_of_many` stays set until the run's next heartbeat. Otherwise the last run to
             // recover would lose its longer timeout, and be evicted, as soon as the others are
             // back.
-            silence.is_one_of_many |= are_many && is_late(silence);
+            if are_many && is_late(silence) && !silence.is_one_of_many {
+                debug!(%run, late_count, reason = "many runs are silent", "delaying an eviction");
+                silence.is_one_of_many = true;
+            }
             let factor = if silence.is_one_of_many { MANY_FACTOR } else { 1 };
-            silence.has_timed_out |= silence.counted >= node_timeout * factor;
+            let timeout = node_timeout * factor;
+            if silence.counted >= timeout && !silence.has_timed_out {
+                debug!(%run, ?timeout, reason = "no heartbeat in time", "evicting a run");
+                silence.has_timed_out = true;
+            }
         }
         self.runs.iter().filter(|(_, silence)| silence.has_timed_out).map(|(run, _)| *run).collect()
     }

@@ -1,9 +1,8 @@
 //! Decides when a process may act as a run of its node, and when it must stop.
 //!
-//! A *run* is one lifetime of a node in the cluster, numbered by its *incarnation*. It may act
-//! while it has a *lease*, which it renews with heartbeats to the leader. Without them, the leader
-//! *evicts* it as failed. A process whose run was evicted *fences* the run, which means closing
-//! everything that the run owns, and then begins a new one.
+//! A [`NodeRun`] may act while it has a *lease*, which it renews with heartbeats to the leader.
+//! Without them, the leader *evicts* it as failed. A process whose run was evicted *fences* the
+//! run, which means closing everything that the run owns, and then begins a new one.
 //!
 //! ```text
 //!             persisted         joined        acknowledged           lease ended
@@ -29,6 +28,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use posthorn_types::ids::{NodeId, NodeRun};
+use tracing::debug;
 
 use crate::directory::Applied;
 use crate::leases::liveness::{BootTime, Lease};
@@ -154,6 +154,8 @@ impl RunLifecycle {
         let granted = Lease::new(self.timing.lease_max, sent_at);
         // A response that took longer than the lease grants nothing. Another heartbeat follows.
         if granted.ends_at() <= now {
+            let took = now.0 - sent_at.0;
+            debug!(%run, ?took, reason = "the response came too late", "not renewing the lease");
             return;
         }
 
@@ -189,7 +191,7 @@ impl RunLifecycle {
             | LifecycleState::Paused { run: current, .. }
                 if current == run =>
             {
-                self.fence(run);
+                self.fence(run, "it is evicted, or about to be");
             }
             LifecycleState::Persisting { .. }
             | LifecycleState::Joining { .. }
@@ -219,7 +221,9 @@ impl RunLifecycle {
             LifecycleState::Serving { run, lease, .. } if lease.ends_at() <= now => {
                 self.pause(now, run);
             }
-            LifecycleState::Paused { run, until, .. } if until <= now => self.fence(run),
+            LifecycleState::Paused { run, until, .. } if until <= now => {
+                self.fence(run, "it has had no lease for too long");
+            }
             LifecycleState::Serving { beat_at, .. }
             | LifecycleState::Proving { beat_at, .. }
             | LifecycleState::Paused { beat_at, .. }
@@ -312,7 +316,8 @@ impl RunLifecycle {
         self.beat(now);
     }
 
-    fn fence(&mut self, run: NodeRun) {
+    fn fence(&mut self, run: NodeRun, reason: &str) {
+        debug!(%run, reason, "fencing this node's run");
         self.state = LifecycleState::Fencing { run };
         self.actions.push_back(RunAction::Fence { run });
     }

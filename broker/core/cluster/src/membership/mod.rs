@@ -34,6 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use posthorn_types::ids::{DiskId, NodeId};
+use tracing::debug;
 
 use crate::leases::liveness::BootTime;
 use crate::membership::group::{GroupMember, MemberHealth, RaftGroup};
@@ -168,10 +169,43 @@ impl MembershipPlanner {
     /// the new leader, the new leader might hand leadership straight back.
     pub fn next_step(&self, now: BootTime, group: &RaftGroup) -> Option<MembershipChange> {
         let is_new = self.began_at.is_some_and(|began_at| now < began_at + LEAD_MIN);
-        match self.wanted_step(now, group)? {
-            MembershipChange::HandOver { .. } if is_new => None,
-            step => Some(step),
+        let step = self.wanted_step(now, group)?;
+        match step {
+            MembershipChange::HandOver { .. } if is_new => return None,
+            MembershipChange::HandOver { .. } => self.log_dropped(now, group, step, group.leader),
+            MembershipChange::Promote(learner) => self.log_chosen(group, learner),
+            MembershipChange::Demote(disk) | MembershipChange::Dismiss(disk) => {
+                self.log_dropped(now, group, step, disk);
+            }
+            MembershipChange::Replace { voter, by } => {
+                self.log_dropped(now, group, step, voter);
+                self.log_chosen(group, by);
+            }
+            MembershipChange::Settle => (),
         }
+        Some(step)
+    }
+
+    fn log_chosen(&self, group: &RaftGroup, disk: DiskId) {
+        let Some(node) = group.node(disk) else { return };
+        let reason = "it has caught up, and ranks among the voters by zone and node ID";
+        debug!(%node, zone = self.zones.get(&node), reason, "choosing a voter");
+    }
+
+    /// Logs why `step` takes the lead, the vote or the membership from `disk`.
+    fn log_dropped(&self, now: BootTime, group: &RaftGroup, step: MembershipChange, disk: DiskId) {
+        let Some(member @ GroupMember { node, health }) = group.members.get(&disk) else { return };
+        let reason = if self.leaving.contains(node) {
+            "an operator removes it"
+        } else if *health == MemberHealth::Replaced {
+            "it runs with another data directory"
+        } else if self.is_lost(now, disk, member) {
+            "it has been silent for too long"
+        } else {
+            "others rank higher, and the number of voters is odd and limited"
+        };
+        let is_stopping = self.stopping.contains(node);
+        debug!(%node, zone = self.zones.get(node), is_stopping, ?step, reason, "dropping a member");
     }
 
     /// Applies all remaining steps to a view of the group, and returns them.
