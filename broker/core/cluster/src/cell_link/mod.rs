@@ -12,10 +12,15 @@
 //! Only the *current* stream takes new calls. The bytes that it has sent and the other side has not
 //! read are limited to a *window*, so that no call grows old on its way. If the stream falls
 //! silent, the link *dials* (tries to open) another, and goes on with the first that responds.
-//! *Earlier* streams stay open until their calls have their responses.
 //!
-//! Calls that must stay in order have the same *order key*. While an earlier stream has such a call
-//! in flight, the call *holds* its key: later calls with that key wait in the queue.
+//! A stream that is no longer current is an *earlier* one. It ends in these steps:
+//!
+//! 1. Each of its calls in flight *holds* its *order key*: later calls with that key wait in the
+//!    queue, so that they cannot overtake it on the new stream (`replace_current`).
+//! 2. A call releases its hold when the other side has queued it, or when it leaves the stream.
+//! 3. If the stream is silent or closed, the link waits until the other side would reject its calls
+//!    as too old. Then it *recalls* them: it takes them back, and repeats those that it may.
+//! 4. The stream is closed once it has no calls left (`close_if_idle`).
 //!
 //! Invariants:
 //!
@@ -37,9 +42,11 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use posthorn_types::backoff::Backoff;
 use posthorn_types::message::outcome::CellFault;
 
 pub use crate::cell_link::queue::LinkCall;
@@ -56,10 +63,8 @@ const TRANSIT_MAX: Duration = Duration::from_secs(3);
 pub const CALLS_MAX: usize = 64 * 1024;
 /// The most bytes that these calls can have.
 pub const BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The first pause between two attempts to open a stream. It doubles with each failure, up to
-/// `PAUSE_MAX`.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The pauses between the attempts to open a stream.
+const BACKOFF: Backoff = Backoff::from_millis(50, 1000);
 /// How long an attempt to open a stream runs alone. A slower one may have met a dead node, so the
 /// next one begins beside it.
 const DIAL_STAGGER: Duration = Duration::from_millis(750);
@@ -86,8 +91,8 @@ pub struct Link<Q, R> {
     dials: BTreeMap<StreamId, Instant>,
     /// The earliest time for the next attempt.
     next_dial_at: Instant,
-    /// The pause after the next attempt.
-    pause: Duration,
+    /// The number of attempts since a stream last worked.
+    dial_count: u32,
     streams: BTreeMap<StreamId, LinkStream<Q, R>>,
     /// The last stream ID that was assigned.
     last_stream: u64,
@@ -207,7 +212,7 @@ impl<Q: Clone, R> Link<Q, R> {
             is_closed: false,
             dials: BTreeMap::new(),
             next_dial_at: now,
-            pause: PAUSE_MIN,
+            dial_count: 0,
             streams: BTreeMap::new(),
             last_stream: 0,
             queue: LinkQueue::new(),
@@ -311,7 +316,7 @@ impl<Q: Clone, R> Link<Q, R> {
         }
         self.replace_current(CellLinkPhase::Up { current: id });
         self.streams.insert(id, LinkStream::new(now));
-        self.reset_dials(now + PAUSE_MIN);
+        self.reset_dials(now + BACKOFF.first);
         self.wake(id);
     }
 
@@ -350,10 +355,9 @@ impl<Q: Clone, R> Link<Q, R> {
         sequence: u64,
     ) -> Option<CompletedCall<R>> {
         let stream = self.streams.get_mut(&id)?;
-        let InFlightCall { entry, mark, held_order_key: hold } =
-            stream.in_flight.remove(&sequence)?;
+        let InFlightCall { entry, mark, held_order_key } = stream.in_flight.remove(&sequence)?;
         self.window = stream.on_read(now, mark, self.window);
-        self.release_and_close_if_idle(id, hold);
+        self.release_holds(id, held_order_key);
         Some(CompletedCall { is_repeated: entry.is_repeated, responder: self.end_call(entry.call) })
     }
 
@@ -362,7 +366,7 @@ impl<Q: Clone, R> Link<Q, R> {
     pub fn on_queued(&mut self, id: StreamId, sequence: u64) {
         let sent = self.streams.get_mut(&id).and_then(|stream| stream.in_flight.get_mut(&sequence));
         let hold = sent.and_then(|sent| sent.held_order_key.take());
-        self.release_and_close_if_idle(id, hold);
+        self.release_holds(id, hold);
     }
 
     /// Reports the response to a ping, which shows how far the other side has read.
@@ -427,8 +431,8 @@ impl<Q: Clone, R> Link<Q, R> {
             self.last_stream += 1;
             let id = StreamId(self.last_stream);
             self.dials.insert(id, now);
-            self.next_dial_at = now + self.pause;
-            self.pause = (2 * self.pause).min(PAUSE_MAX);
+            self.next_dial_at = now + BACKOFF.pause(self.dial_count);
+            self.dial_count += 1;
             self.actions.push_back(LinkAction::Dial(id));
         }
     }
@@ -548,7 +552,7 @@ impl<Q: Clone, R> Link<Q, R> {
     fn reset_dials(&mut self, next_at_latest: Instant) {
         self.actions.extend(std::mem::take(&mut self.dials).into_keys().map(LinkAction::Close));
         self.next_dial_at = self.next_dial_at.min(next_at_latest);
-        self.pause = PAUSE_MIN;
+        self.dial_count = 0;
         self.fault = CellFault::NoLink;
     }
 
@@ -576,23 +580,30 @@ impl<Q: Clone, R> Link<Q, R> {
                 self.queue.hold(order_key);
             }
         }
-        // Release no order key, but close the stream if it has no calls in flight.
-        self.release_and_close_if_idle(current, None);
+        self.close_if_idle(current);
     }
 
-    /// Releases the holds of a stream's calls on these order keys, so that later calls can follow.
-    /// Also closes an earlier stream that has no calls left.
-    fn release_and_close_if_idle(&mut self, id: StreamId, holds: impl IntoIterator<Item = u64>) {
+    /// Releases the order keys that calls on the stream `id` have held, so that later calls can
+    /// follow. If the calls were the last ones of an earlier stream, that stream is closed.
+    fn release_holds(&mut self, id: StreamId, order_keys: impl IntoIterator<Item = u64>) {
         // Calls on the current stream hold nothing back, because that stream keeps them in order.
         if !self.is_current(id) {
-            for order_key in holds {
+            for order_key in order_keys {
                 self.queue.release(order_key);
             }
-            let done = self.streams.extract_if(id..=id, |_, stream| stream.in_flight.is_empty());
-            let open = done.filter(|(_, stream)| stream.health != StreamHealth::Closed);
-            self.actions.extend(open.map(|_| LinkAction::Close(id)));
+            self.close_if_idle(id);
         }
         self.wake_current();
+    }
+
+    /// Closes and forgets an earlier stream, if it has no calls in flight.
+    fn close_if_idle(&mut self, id: StreamId) {
+        if let Entry::Occupied(stream) = self.streams.entry(id)
+            && stream.get().in_flight.is_empty()
+            && stream.remove().health != StreamHealth::Closed
+        {
+            self.actions.push_back(LinkAction::Close(id));
+        }
     }
 
     /// Advances a stream's timers, and acts on its new health.
@@ -605,7 +616,7 @@ impl<Q: Clone, R> Link<Q, R> {
             // The stream has just fallen silent. Delay the dial: this node itself may have been
             // suspended, and should first read what has arrived meanwhile.
             StreamHealth::Silent { .. } if before == StreamHealth::Responsive => {
-                self.next_dial_at = self.next_dial_at.max(now + PAUSE_MIN);
+                self.next_dial_at = self.next_dial_at.max(now + BACKOFF.first);
             }
             StreamHealth::Silent { .. } | StreamHealth::Responsive => self.wake(id),
         }
@@ -619,34 +630,35 @@ impl<Q: Clone, R> Link<Q, R> {
         if self.is_current(id) {
             self.go_down();
         }
-        // A closed stream must be recalled, so that its calls end. `recall_at` needs a time for
-        // that.
+        // If the stream was recalled while it was silent, it has kept the calls that cannot be
+        // repeated. Recall it again at once, so that they fail.
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.readable_until.get_or_insert(now);
+            stream.recall_at.get_or_insert(now);
         }
     }
 
-    /// Returns when the calls of an earlier stream that is silent or closed can be taken back,
-    /// because the other side would reject them.
+    /// Returns when to recall a stream. `None` unless it is an earlier one, and silent or closed.
     fn recall_at(&self, id: StreamId) -> Option<Instant> {
         let stream = self.streams.get(&id)?;
         if stream.health == StreamHealth::Responsive || self.is_current(id) {
             return None;
         }
-        stream.readable_until
+        stream.recall_at
     }
 
-    /// Takes back the calls of a failed stream, and queues the repeatable ones again. The others
-    /// stay for as long as a response may come.
+    /// Takes back the repeatable calls of a failed stream, and queues them again. The other calls
+    /// fail if the stream is closed. On a silent stream they stay, because it may still respond.
     fn recall(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        stream.readable_until = None;
+        stream.recall_at = None;
         let is_closed = stream.health == StreamHealth::Closed;
         for entry in self.take_sent(id, |_, call| call.is_repeatable) {
             self.put_back(NumberedCall { is_repeated: true, ..entry });
         }
-        let others = self.take_sent(id, |_, _| is_closed);
-        self.fail(others, CallFailure::Unknown);
+        if is_closed {
+            let others = self.take_sent(id, |_, _| true);
+            self.fail(others, CallFailure::Unknown);
+        }
     }
 
     /// Removes the selected calls in flight from a stream, and releases their holds. `is_selected`
@@ -663,7 +675,7 @@ impl<Q: Clone, R> Link<Q, R> {
             in_flight.extract_if(.., |sequence, sent| is_selected(*sequence, &sent.entry.call));
         let (entries, holds): (_, Vec<_>) =
             taken.map(|(_, sent)| (sent.entry, sent.held_order_key)).unzip();
-        self.release_and_close_if_idle(id, holds.into_iter().flatten());
+        self.release_holds(id, holds.into_iter().flatten());
         entries
     }
 

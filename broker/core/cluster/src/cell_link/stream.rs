@@ -39,10 +39,9 @@ pub(super) struct LinkStream<Q, R> {
     pub(super) is_leaving: bool,
     /// Set from when the link emits `LinkAction::Write` until there is nothing more to write.
     pub(super) is_writing: bool,
-    /// After this time, the other side rejects all calls sent so far as too old. If the stream has
-    /// failed, the link can then take its calls back and repeat them safely. `None` if no call was
-    /// sent, or once the link has taken the calls back.
-    pub(super) readable_until: Option<Instant>,
+    /// When the link may take the calls back if the stream has failed. From then on, the other side
+    /// rejects them all as too old. `None` if there is nothing to take back.
+    pub(super) recall_at: Option<Instant>,
     next_sequence: u64,
     written_bytes: u64,
     /// The part of `written_bytes` that the other side is known to have read.
@@ -102,7 +101,7 @@ impl<Q: Clone, R> LinkStream<Q, R> {
             health: StreamHealth::Responsive,
             is_leaving: false,
             is_writing: false,
-            readable_until: None,
+            recall_at: None,
             next_sequence: 0,
             written_bytes: 0,
             read_bytes: 0,
@@ -123,12 +122,10 @@ impl<Q: Clone, R> LinkStream<Q, R> {
         };
         self.next_sequence += 1;
         self.written_bytes += entry.call.bytes as u64;
-        self.readable_until = Some(now + TRANSIT_MAX);
-        let hold = Some(entry.call.order_key);
-        self.in_flight.insert(
-            sent.sequence,
-            InFlightCall { entry, mark: self.mark(now), held_order_key: hold },
-        );
+        self.recall_at = Some(now + TRANSIT_MAX);
+        let held_order_key = Some(entry.call.order_key);
+        let call = InFlightCall { entry, mark: self.mark(now), held_order_key };
+        self.in_flight.insert(sent.sequence, call);
         sent
     }
 

@@ -1,10 +1,10 @@
 //! A queue of jobs that wait for other nodes, such as copying a connection to another node. The
 //! queue has no limit of its own, because each connection has at most a few jobs.
 //!
-//! Starting thousands of jobs at once would block a thread, and flood the other nodes. So a
-//! [`Scanner`] starts them: a few in each *turn* (one uninterrupted piece of work on a thread), and
-//! only while its [`Backlog`]s have capacity. A backlog counts unfinished work of one kind. The
-//! queue adds one more backlog, which limits its own jobs in progress.
+//! Starting thousands of jobs at once would block a thread, and flood the other nodes. So the queue
+//! starts a few jobs in one *turn* on a thread, and then lets other work run. The next turn waits
+//! until fewer jobs than the maximum are in progress, and until the [`Scanner`]'s backlogs of work
+//! for other nodes have capacity.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,12 +15,10 @@ use crate::host::{BoxThen, Host, Then};
 use crate::local::backlog::{Backlog, BacklogGuard};
 use crate::local::slices::Scanner;
 
-/// A job costs about as much as this many visits of a connection. So a turn starts fewer jobs than
-/// a *slice*, which is the number of connections that a scanner visits in a turn.
-const VISITS_PER_JOB: usize = 4;
-/// A turn ends once its jobs have added this many slices' worth of work to the backlogs. A single
-/// job may add thousands of updates for another node.
-const ADDED_SLICES_MAX: u64 = 4;
+/// A job costs about as much as scanning this many connections.
+const CONNECTIONS_PER_JOB: usize = 4;
+/// The work that one turn may add to the backlogs, as a multiple of the scanner's size.
+const ADDED_WORK_FACTOR: u64 = 4;
 
 /// Starts jobs in order, with a limit on how many are in progress.
 pub(crate) struct JobQueue<H: Host> {
@@ -57,8 +55,7 @@ impl<H: Host> JobQueue<H> {
         running_max: usize,
         threads: usize,
     ) -> Arc<Self> {
-        // A backlog still has capacity when it is exactly at its limit, so the limit is one less.
-        let running = Backlog::new(host, running_max - 1);
+        let running = Backlog::new(host, backlog_limit(running_max));
         let queue = WaitingJobs { urgent: VecDeque::new(), others: VecDeque::new(), turns: 0 };
         Arc::new(JobQueue {
             scanner: scanner.paced_by(&running),
@@ -78,9 +75,9 @@ impl<H: Host> JobQueue<H> {
         self.update_and_schedule(|queue| queue.urgent.push_back(Box::new(job)));
     }
 
-    /// Sets how many jobs may be in progress. As in `on_threads`, the backlog's limit is one less.
+    /// Sets how many jobs may be in progress.
     pub(crate) fn set_limit(&self, running_max: usize) {
-        self.running.set_limit(running_max - 1);
+        self.running.set_limit(backlog_limit(running_max));
     }
 
     /// The number of jobs that have not begun.
@@ -98,7 +95,7 @@ impl<H: Host> JobQueue<H> {
     fn update_and_schedule(self: &Arc<Self>, change: impl FnOnce(&mut WaitingJobs<H>)) {
         let mut queue = self.queue.lock();
         change(&mut queue);
-        // Use one turn for each slice of waiting jobs, up to the number of threads.
+        // Use a further thread only for a long queue.
         let turns_needed = queue.len().div_ceil(self.scanner.size).min(self.threads);
         if queue.turns < turns_needed {
             queue.turns += 1;
@@ -108,12 +105,15 @@ impl<H: Host> JobQueue<H> {
         }
     }
 
-    /// Starts jobs until a slice of work is done, or a limit is reached.
+    /// Starts a few jobs, and schedules the next turn if more are waiting.
     fn take_turn(self: &Arc<Self>) {
-        // `begun` counts all the work that was ever added to the scanner's backlogs.
-        let begun_max = self.scanner.begun() + ADDED_SLICES_MAX * self.scanner.size as u64;
-        for _ in 0..self.scanner.size.div_ceil(VISITS_PER_JOB) {
-            if !self.running.has_capacity() || self.scanner.begun() >= begun_max {
+        let jobs_max = self.scanner.size.div_ceil(CONNECTIONS_PER_JOB);
+        // A single job may add thousands of updates for another node, so limit that work, too.
+        let added_work_max = ADDED_WORK_FACTOR * self.scanner.size as u64;
+        let work_before = self.scanner.begun();
+        for _ in 0..jobs_max {
+            let added_work = self.scanner.begun() - work_before;
+            if !self.running.has_capacity() || added_work >= added_work_max {
                 break;
             }
             // The job counts as running before it leaves the queue, so that it is never missing
@@ -140,4 +140,10 @@ impl<H: Host> WaitingJobs<H> {
     fn len(&self) -> usize {
         self.urgent.len() + self.others.len()
     }
+}
+
+/// Returns the limit of a backlog that lets at most `running_max` jobs begin. A backlog that is
+/// exactly at its limit still lets one more begin.
+fn backlog_limit(running_max: usize) -> usize {
+    running_max - 1
 }

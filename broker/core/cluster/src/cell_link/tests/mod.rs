@@ -85,7 +85,7 @@ impl LinkFixture {
     }
 
     fn open_second(&mut self) {
-        assert_eq!(self.pass(PAUSE_MIN).pop(), Some(LinkAction::Dial(SECOND)));
+        assert_eq!(self.pass(BACKOFF.first).pop(), Some(LinkAction::Dial(SECOND)));
         self.link.on_opened(self.now, SECOND);
     }
 }
@@ -161,7 +161,7 @@ fn the_next_stream_repeats_the_calls_of_a_silent_one_at_their_old_places() {
     scene.submit(&["a3", "c"]);
     scene.open_second();
     assert_eq!(scene.written(SECOND), ["c"]);
-    scene.wait(TRANSIT_MAX - QUIET_MIN - PAUSE_MIN);
+    scene.wait(TRANSIT_MAX - QUIET_MIN - BACKOFF.first);
     assert_eq!(scene.written(SECOND), ["a1!", "a2!", "a3"]);
     assert_eq!(scene.respond(FIRST, 1), Some("b"));
 }
@@ -174,7 +174,7 @@ fn a_pause_of_this_node_costs_no_stream_and_makes_no_call_look_old() {
     assert_eq!(scene.pass(8000 * MS), []);
     scene.link.on_heard(scene.now, FIRST, MS);
     assert_eq!(scene.respond(FIRST, 0), Some("a"));
-    assert_eq!(scene.pass(PAUSE_MIN), []);
+    assert_eq!(scene.pass(BACKOFF.first), []);
     scene.submit(&["b"]);
     assert!(scene.link.take_batch(scene.now, FIRST).unwrap().sent_at > 8000 * MS);
 }
@@ -202,7 +202,7 @@ fn a_call_on_a_broken_stream_fails_and_is_followed_only_once_it_cannot_be_read()
     assert_eq!(scene.actions(), [LinkAction::Close(FIRST)]);
     scene.submit(&["a2", "b"]);
     scene.open_second();
-    scene.wait(TRANSIT_MAX - PAUSE_MIN - MS);
+    scene.wait(TRANSIT_MAX - BACKOFF.first - MS);
     assert_eq!(scene.written(SECOND), ["b"]);
     assert_eq!(
         scene.pass(MS),
