@@ -103,10 +103,8 @@ impl CallTarget {
                     stage: stage.into(),
                     audience: topic::Audience::Everyone,
                 };
-                // The caller's permission for this stage was checked above.
-                let permitted = Scope::everyone();
                 let id = parse_connection_id(&id)?;
-                let target = CallTarget::for_connection(whole_stage, id, permitted, except, filter);
+                let target = CallTarget::for_connection(whole_stage, id, except, filter);
                 return Ok(target.map_err(BadRequest::Filter)?);
             }
         };
@@ -114,33 +112,28 @@ impl CallTarget {
         Ok(CallTarget::Audience { topic, except, filter, extent: Extent::OfStage })
     }
 
-    /// Returns the target for one connection. `stage` is the topic of its whole stage. The target
-    /// matches nothing if `except` or `filter` excludes that connection.
-    ///
-    /// `permitted` is ignored if there is a filter. So the caller must have checked the permission
-    /// for the stage.
+    /// Returns the target for one connection of `stage`, for which the caller's permission must
+    /// have been checked. The target matches nothing if `except` or `filter` excludes the
+    /// connection.
     pub(crate) fn for_connection(
         stage: Topic,
         id: ConnectionId,
-        permitted: Scope,
         except: BTreeSet<ConnectionId>,
         filter: Option<Filter>,
     ) -> Result<CallTarget, FilterError> {
         if filter.is_none() && !except.contains(&id) {
-            let scope = permitted.within_stage(stage.api.clone(), stage.stage);
+            let scope = Scope::everyone().within_stage(stage.api.clone(), stage.stage);
             return Ok(CallTarget::Connection { api: stage.api, id, scope });
         }
 
         // Only requests for a topic carry a filter to other nodes. So address the whole stage, and
-        // select the connection in the filter.
-        let condition = filter.map(|filter| format!(" and ({filter})")).unwrap_or_default();
-        let filter = format!("connectionId eq '{id}'{condition}").parse()?;
-        Ok(CallTarget::Audience {
-            topic: stage,
-            except,
-            filter: Some(filter),
-            extent: Extent::OfConnection(id),
-        })
+        // select the connection in the filter. Filters travel as text, so extend the text.
+        let text = match filter {
+            Some(filter) => format!("connectionId eq '{id}' and ({filter})"),
+            None => format!("connectionId eq '{id}'"),
+        };
+        let filter = Some(text.parse()?);
+        Ok(CallTarget::Audience { topic: stage, except, filter, extent: Extent::OfConnection(id) })
     }
 
     /// Like [`CallTarget::new`], but it is an error if the stage does not exist.
@@ -240,25 +233,19 @@ impl CallTarget {
         let remote = self.remote(engine);
         match self {
             CallTarget::Audience { topic, except, filter, extent } => {
-                // The response reports how many other cells the call has not gone to.
-                let unreached = engine.cells.unreached(&topic.api, &topic.stage);
-                let unreached = if extent == Extent::OfStage { unreached } else { None };
-                // With an idempotency key, a retry is safe. So the caller gets an error if a member
-                // may have missed the post without noticing, unless the caller has limited the wait
-                // itself.
-                let fails_if_partial = command
-                    .post()
-                    .is_some_and(|post| post.idempotency_key.is_some() && post.wait_max.is_none());
-                let respond = move |mut reached: Result<Reached, _>| {
-                    if let (Ok(reached), Some(unreached)) = (&mut reached, unreached) {
-                        reached.other_cells_mut().unreached = unreached;
-                    }
-                    respond(if fails_if_partial {
-                        reached.and_then(Reached::require_no_hidden_loss)
-                    } else {
-                        reached
-                    });
+                let unreached = match extent {
+                    Extent::OfStage => engine.cells.unreached(&topic.api, &topic.stage),
+                    Extent::OfConnection(_) => None,
                 };
+                let must_be_complete = fails_on_hidden_loss(&command);
+                let respond = move |outcome: Result<Reached, _>| {
+                    if must_be_complete {
+                        respond(outcome.and_then(Reached::require_no_hidden_loss));
+                    } else {
+                        respond(outcome);
+                    }
+                };
+                let respond = report_unreached_cells(unreached, respond);
 
                 let request =
                     AudienceRequest { except, filter, ..AudienceRequest::new(topic, command) };
@@ -277,6 +264,25 @@ impl CallTarget {
             }
         }
     }
+}
+
+/// Makes `respond` report the number of other cells that the call has not gone to.
+fn report_unreached_cells(
+    unreached: Option<u32>,
+    respond: impl FnOnce(Result<Reached, DeliverError>),
+) -> impl FnOnce(Result<Reached, DeliverError>) {
+    move |mut outcome| {
+        if let (Ok(reached), Some(unreached)) = (&mut outcome, unreached) {
+            reached.other_cells_mut().unreached = unreached;
+        }
+        respond(outcome);
+    }
+}
+
+/// Whether a command fails if a member may have missed it without noticing. That is so if an
+/// idempotency key makes a retry safe, unless the caller has limited the wait itself.
+fn fails_on_hidden_loss(command: &Command) -> bool {
+    command.post().is_some_and(|post| post.idempotency_key.is_some() && post.wait_max.is_none())
 }
 
 /// Describes an audience as the caller has sent it, for the audit log.

@@ -7,7 +7,6 @@
 //! connections of stages that it does not serve. If in doubt, the backend gets a temporary error.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use posthorn_api_gateway::address::Target;
@@ -28,8 +27,20 @@ pub(crate) struct KnownStages<'g> {
     /// Whether the node had a *lease*, which shows recent contact with the cluster's leader. With a
     /// lease, it has every deployment whose command has succeeded.
     has_lease: bool,
-    /// Whether [`KnownStages::check_served`] has listed the call among the failures.
-    has_listed_call: AtomicBool,
+}
+
+/// Why this node cannot say that a stage or a connection does not exist. The caller should retry.
+pub(crate) enum StageDoubt {
+    /// The stage has connections, but this node does not serve it. The call has been added to the
+    /// node's list of failures.
+    Unserved,
+    Other(DeliverError),
+}
+
+impl From<DeliverError> for StageDoubt {
+    fn from(error: DeliverError) -> StageDoubt {
+        StageDoubt::Other(error)
+    }
 }
 
 impl KnownStages<'_> {
@@ -37,16 +48,7 @@ impl KnownStages<'_> {
         // Read the lease first. In the other order, the stages could date from before the node has
         // joined.
         let has_lease = engine.lease().held().is_some();
-        KnownStages {
-            engine,
-            stages: engine.stages(),
-            has_lease,
-            has_listed_call: AtomicBool::new(false),
-        }
-    }
-
-    pub(crate) fn has_listed_call(&self) -> bool {
-        self.has_listed_call.load(Ordering::Relaxed)
+        KnownStages { engine, stages: engine.stages(), has_lease }
     }
 
     /// Fails if the node may not know the names of all APIs.
@@ -57,18 +59,17 @@ impl KnownStages<'_> {
         Ok(())
     }
 
-    /// Confirms that a call which these stages reject would be rejected everywhere. Fails with a
-    /// temporary error if another node may accept it.
+    /// Fails if another node may accept a call that these stages reject.
     ///
     /// `named` is the call's API and stage, if it names both. `connection` is the connection that
     /// it names.
-    pub(crate) async fn confirm_rejection(
+    pub(crate) async fn fail_if_served_elsewhere(
         &self,
         caller: &Caller,
         named: Option<(&str, &str)>,
         connection: Option<ConnectionId>,
         deadline: Instant,
-    ) -> Outcome {
+    ) -> Result<(), StageDoubt> {
         let engine = self.engine;
         self.check_complete()?;
         if self.has_lease {
@@ -76,7 +77,7 @@ impl KnownStages<'_> {
         }
         // The stages have changed since the snapshot, so a retry may succeed.
         if !Arc::ptr_eq(&self.stages, &engine.stages()) {
-            return Err(DeliverError::BUSY);
+            return Err(DeliverError::BUSY.into());
         }
 
         // The stage that the call uses is the named one, or else that of its connection.
@@ -94,7 +95,11 @@ impl KnownStages<'_> {
 
     /// Checks a stage that has connections. Fails with a temporary error if the caller has a
     /// permission for the stage, but this node does not serve it.
-    pub(crate) fn check_served(&self, caller: &Caller, Target { api, stage }: &Target) -> Outcome {
+    pub(crate) fn check_served(
+        &self,
+        caller: &Caller,
+        Target { api, stage }: &Target,
+    ) -> Result<(), StageDoubt> {
         if self.stages.named(api, stage).is_some() || !has_any_permission(caller, api, stage) {
             return Ok(());
         }
@@ -106,7 +111,6 @@ impl KnownStages<'_> {
         let advice = "the stage has connections, but this node does not serve it";
         let name = format!("{api}/{stage}");
         WrongAddress::new(&self.stages, "", &name, None).record_call([api, stage], advice);
-        self.has_listed_call.store(true, Ordering::Relaxed);
-        Err(DeliverError::BUSY)
+        Err(StageDoubt::Unserved)
     }
 }

@@ -29,13 +29,12 @@ use axum::routing::{any, head};
 use posthorn_api_gateway::media_type::MediaType;
 use posthorn_auth::hub::client_token::HubAccessKey;
 use posthorn_auth::principal::{Principal, Verb};
-use posthorn_auth::scope::Scope;
 use posthorn_auth::throttle::Throttled;
 use posthorn_authorization::callers::{Caller, Callers, Denied, find_bearer_token};
 use posthorn_base::clock::epoch_ms;
 use posthorn_config::api::HUB_STAGE;
 use posthorn_config::node::ApiSettings;
-use posthorn_engine::entry_points::Engine;
+use posthorn_engine::entry_points::{Engine, StageAddress};
 use posthorn_proto::v1;
 use posthorn_session::encodings::web_pubsub::upstream::TTL_MAX_S;
 use posthorn_stages::Stage;
@@ -64,7 +63,7 @@ use crate::checks::callers::rejections::RejectionLog;
 use crate::checks::callers::slot::on_authenticated;
 use crate::checks::http_request::{HttpRequest, data_type_from_headers, with_unreached_cells};
 use crate::checks::invalid_calls::{self, RejectedBody};
-use crate::checks::stages::known_stages::KnownStages;
+use crate::checks::stages::known_stages::{KnownStages, StageDoubt};
 use crate::checks::stages::misdirected::MisdirectedCall;
 use crate::services::hubs::inputs::{GroupChange, parse_group};
 use crate::services::hubs::operation::{HubOperation, HubSelector};
@@ -248,7 +247,7 @@ impl HubApi {
         caller: &Caller,
     ) -> HubRejection {
         // The empty arguments are the host and the path, which a hub does not need.
-        if self.engine.handshakes.may_lack_stage("", "", Some(hub)) {
+        if self.engine.handshakes.may_lack_stage(StageAddress::of_hub(hub)) {
             return HubRejection::Unavailable(DeliverError::BUSY);
         }
 
@@ -256,8 +255,10 @@ impl HubApi {
         let api_and_stage = hub.split_once('.').or(Some((hub, HUB_STAGE)));
         let id = operation.connection().and_then(|id| id.parse().ok());
         let deadline = Instant::now() + self.timeout;
-        if let Err(error) = known.confirm_rejection(caller, api_and_stage, id, deadline).await {
-            return HubRejection::Unavailable(error);
+        match known.fail_if_served_elsewhere(caller, api_and_stage, id, deadline).await {
+            Ok(()) => (),
+            Err(StageDoubt::Unserved) => return HubRejection::Unavailable(DeliverError::BUSY),
+            Err(StageDoubt::Other(error)) => return HubRejection::Unavailable(error),
         }
 
         if let HubOperation::Send(_) = operation {
@@ -548,8 +549,7 @@ impl HubCall<'_> {
             HubSelector::Connection(id) => {
                 let Ok(id) = id.parse() else { return Ok(None) };
                 let whole_stage = Topic { api, stage, audience: Audience::Everyone };
-                let scope = Scope::permitted(self.principal.clone(), verb);
-                return CallTarget::for_connection(whole_stage, id, scope, except, filter)
+                return CallTarget::for_connection(whole_stage, id, except, filter)
                     .map(Some)
                     .map_err(invalid);
             }

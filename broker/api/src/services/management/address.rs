@@ -14,12 +14,12 @@ use std::time::Instant;
 use posthorn_api_gateway::address::Target;
 use posthorn_auth::scope::Scope;
 use posthorn_authorization::callers::Caller;
-use posthorn_engine::entry_points::Engine;
+use posthorn_engine::entry_points::{Engine, StageAddress};
 use posthorn_stages::Stage;
 use posthorn_types::ids::ConnectionId;
-use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::outcome::DeliverError;
 
-use crate::checks::stages::known_stages::KnownStages;
+use crate::checks::stages::known_stages::{KnownStages, StageDoubt};
 use crate::checks::stages::misdirected::has_any_permission;
 
 /// The address of one request, with the stages that it may mean.
@@ -73,12 +73,6 @@ impl<'a> BackendAddress<'a> {
             .filter_map(|target| self.known.stages.named(&target.api, &target.stage))
     }
 
-    /// Whether a check of this address has listed the call among the failures, because this node
-    /// does not serve its stage.
-    pub(super) fn has_listed_call(&self) -> bool {
-        self.known.has_listed_call()
-    }
-
     pub(super) fn is_shared(&self) -> bool {
         self.candidates.len() > 1
     }
@@ -93,12 +87,10 @@ impl<'a> BackendAddress<'a> {
     pub(super) fn stage_for_topics(
         &self,
         caller: &Caller,
-    ) -> Result<Option<&Arc<Stage>>, DeliverError> {
+    ) -> Result<Option<&Arc<Stage>>, StageDoubt> {
         // If this node may not know all APIs, it cannot say whether a short address is shared.
-        if let Err(error) = self.known.check_complete()
-            && self.is_short()
-        {
-            return Err(error);
+        if self.is_short() {
+            self.known.check_complete()?;
         }
         // A message that may be meant for the default API must not reach another one.
         let stages = &self.known.stages;
@@ -107,21 +99,22 @@ impl<'a> BackendAddress<'a> {
             && has_any_permission(caller, &api, &stage)
         {
             let is_temporary = stages.why_unserved(self.host, self.path, None).is_some();
-            return if is_temporary { Err(DeliverError::BUSY) } else { Ok(None) };
+            return if is_temporary { Err(DeliverError::BUSY.into()) } else { Ok(None) };
         }
-        if let Some(only) = self.unique_stage() {
-            return Ok(Some(only));
-        }
+        Ok(self.unique_stage().or_else(|| self.best_permitted_stage(caller)))
+    }
 
-        // Choose among the stages for which the caller has a permission, by rank:
-        //
-        // 1. The stage of the default API.
-        // 2. A stage from a configuration file, so that an API that is deployed later does not take
-        //    over the address.
-        // 3. A stage of a deployed API.
-        //
-        // But if a deployed API had the stage's name first, a file must not take its messages
-        // either. Ranks 2 and 3 are then equal. A tie means that the address is ambiguous.
+    /// Chooses among the stages for which the caller has a permission, by rank:
+    ///
+    /// 1. The stage of the default API.
+    /// 2. A stage from a configuration file, so that an API that is deployed later does not take
+    ///    over the address.
+    /// 3. A stage of a deployed API.
+    ///
+    /// But if a deployed API had the stage's name first, a file must not take its messages either.
+    /// Ranks 2 and 3 are then equal. Returns `None` for a tie, or if this node lacks the stage.
+    fn best_permitted_stage(&self, caller: &Caller) -> Option<&Arc<Stage>> {
+        let stages = &self.known.stages;
         let was_deployed_first = self.permitted_candidates(caller).any(|Target { api, stage }| {
             stages.deployed.slot(api, stage).is_some_and(|slot| slot.stored.is_first)
         });
@@ -134,22 +127,20 @@ impl<'a> BackendAddress<'a> {
             .permitted_candidates(caller)
             .filter(|target| Some(rank(target)) == best_rank)
             .collect();
-        match best[..] {
-            [only] => Ok(stages.named(&only.api, &only.stage)),
-            _ => Ok(None),
-        }
+        let [only] = best[..] else { return None };
+        stages.named(&only.api, &only.stage)
     }
 
-    /// Checks that a request for which no stage was found may be rejected for good. Fails with a
-    /// temporary error if another node may have a stage at this address for the caller.
-    pub(super) async fn confirm_rejection(
+    /// Fails if another node may have a stage at this address for the caller. Call this before a
+    /// request for which no stage was found is rejected for good.
+    pub(super) async fn fail_if_served_elsewhere(
         &self,
         caller: &Caller,
         connection: Option<ConnectionId>,
         deadline: Instant,
-    ) -> Outcome {
+    ) -> Result<(), StageDoubt> {
         let is_served = self.served().next().is_some();
-        // The address names exactly one stage, and this node serves it.
+        // A full address names just one stage, so no other node can have a second.
         if is_served && !self.is_short() {
             return Ok(());
         }
@@ -157,26 +148,26 @@ impl<'a> BackendAddress<'a> {
         let lacks_permitted_stage =
             self.permitted_candidates(caller).any(|target| self.known.stages.lacks(target));
         if lacks_permitted_stage
-            || (!is_served && self.engine.handshakes.may_lack_stage(self.host, self.path, None))
+            || (!is_served
+                && self.engine.handshakes.may_lack_stage(StageAddress::plain(self.host, self.path)))
         {
-            return Err(DeliverError::BUSY);
+            return Err(DeliverError::BUSY.into());
         }
 
         let api_and_stage = self.path.trim_matches('/').split_once('/');
-        self.known.confirm_rejection(caller, api_and_stage, connection, deadline).await
+        self.known.fail_if_served_elsewhere(caller, api_and_stage, connection, deadline).await
     }
 
-    /// Confirms that a connection is gone. Fails if it was not found only because this node does
-    /// not serve its stage.
+    /// Fails if a connection only seems gone, because this node does not serve its stage.
     ///
     /// `permitted` covers all connections that the caller may access.
-    pub(super) async fn confirm_gone(
+    pub(super) async fn fail_if_stage_unserved(
         &self,
         caller: &Caller,
         permitted: Scope,
         id: ConnectionId,
         deadline: Instant,
-    ) -> Outcome {
+    ) -> Result<(), StageDoubt> {
         // Only a short address can mean a stage that this node lacks, in addition to one that it
         // serves.
         if !self.is_short() {

@@ -1,4 +1,4 @@
-//! Access log entries for calls of the `@connections` API.
+//! Entries in the access log and the audit log, for calls of the `@connections` API.
 
 use std::sync::Arc;
 
@@ -7,13 +7,17 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use posthorn_api_gateway::address::without_default_port;
 use posthorn_api_gateway::event::context::RequestMeta;
+use posthorn_auth::principal::Verb;
+use posthorn_authorization::callers::Caller;
 use posthorn_stages::Stage;
 use posthorn_stages::request_record::CallOutcome;
 use posthorn_types::connection_info::{ConnectionInfo, StageEndpoint};
 use posthorn_types::ids::ConnectionId;
 
+use crate::checks::callers::audit;
 use crate::checks::callers::hosts::request_host;
 use crate::checks::callers::remote::Remote;
+use crate::services::management::path::{ManagementPath, PathResource, Subresource};
 use crate::services::management::response::ERROR_TYPE;
 
 /// A call that is written to the access log of the *stage* (instance of an API) in its path, once
@@ -67,4 +71,25 @@ impl LoggedCall {
         let outcome = CallOutcome { status, error: exception, authorizer_error };
         self.stage.log_call(&self.info, request, &self.route_key, outcome);
     }
+}
+
+/// Attaches a provisional line of the audit log to a request that deletes a connection or a
+/// *history* (the stored messages of a topic). The line reports a rejection when the request is
+/// dropped, unless the deletion has replaced it with its own.
+pub(super) fn attach_provisional_audit(
+    verb: Verb,
+    caller: &Caller,
+    head: &mut Parts,
+    target: &ManagementPath,
+) {
+    let (call, audience) = match (verb, target.resource, target.subresource) {
+        (Verb::Delete, PathResource::Connection, _) => {
+            ("DeleteConnection", format!("connection {}", target.id))
+        }
+        (Verb::Delete, _, Some(Subresource::History)) => {
+            ("DeleteHistory", head.uri.path().to_owned())
+        }
+        _ => return,
+    };
+    audit::expect(&mut head.extensions, caller.name(), call, &audience);
 }

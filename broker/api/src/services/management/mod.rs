@@ -1,6 +1,6 @@
 //! API Gateway's `@connections` API over HTTP, as AWS's SDKs call it. AWS calls it the *management
-//! API*. Posthorn adds `@groups` and `@users`, whose targets are *topics*. The path before these
-//! words selects a *stage*: an instance of an API, such as `chat/prod`.
+//! API*. The path before `@connections` selects a *stage*: an instance of an API, such as
+//! `chat/prod`.
 //!
 //! A request is checked in this order: path and method, authentication, rate limit, stage,
 //! permission for the stage, connection. Connections of other APIs, and of stages for which the
@@ -8,9 +8,7 @@
 //!
 //! Lambda functions build their URL from an event's host and stage, without the API. If several
 //! APIs have a stage of that name, the address is *shared*. It then reaches the connections of each
-//! of these APIs for which the caller has the permission. It reaches the groups and users of at
-//! most one stage. Among those for which the caller has permissions, that is the only one, or that
-//! of the `default_api`, or the only one from a file unless a deployed API had the name first.
+//! of these APIs for which the caller has the permission.
 
 mod address;
 mod body;
@@ -20,6 +18,7 @@ mod identity;
 mod path;
 mod response;
 mod topics;
+mod wrong_paths;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -27,13 +26,10 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
-use axum::http::header::SEC_WEBSOCKET_KEY;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
-use posthorn_api_gateway::address::SHARED_STAGE;
 use posthorn_api_gateway::event::context;
-use posthorn_api_gateway::outcome::post::PostEnd;
 use posthorn_auth::principal::Verb;
 use posthorn_auth::scope::Scope;
 use posthorn_authorization::StageIdentity;
@@ -41,9 +37,7 @@ use posthorn_authorization::callers::{Caller, Callers, Denial, Denied, KnownCall
 use posthorn_base::ids;
 use posthorn_config::node::{ApiCallers, ApiSettings};
 use posthorn_engine::entry_points::{Engine, WindowFull};
-use posthorn_proto::v1::audience::Members;
 use posthorn_stages::Stage;
-use posthorn_stages::wrong_address::WrongAddress;
 use posthorn_telemetry::TraceSpan;
 use posthorn_types::close::CloseFrame;
 use posthorn_types::ids::ConnectionId;
@@ -56,7 +50,7 @@ use tonic::Status;
 
 use crate::calls::call_span::{begin_http, end_http, set_connection_id};
 use crate::checks::bodies::call_charge::CallCharge;
-use crate::checks::callers::audit::{self, Audit};
+use crate::checks::callers::audit::Audit;
 use crate::checks::callers::hosts::request_host;
 use crate::checks::callers::rejections::RejectionLog;
 use crate::checks::callers::remote::{Remote, log_rejected_credential};
@@ -68,12 +62,10 @@ use crate::checks::http_request::{
 use crate::checks::inputs::call_headers::IDEMPOTENCY_KEY;
 use crate::checks::inputs::fields::IDEMPOTENCY_KEY_BYTES_MAX;
 use crate::checks::inputs::queries;
-use crate::checks::posts::named_connection;
 use crate::checks::posts::record::{PostOrigin, PostRecord};
-use crate::checks::stages::misdirected::MisdirectedCall;
 use crate::services::management::address::BackendAddress;
 use crate::services::management::body::ManagementBodies;
-use crate::services::management::call::LoggedCall;
+use crate::services::management::call::{LoggedCall, attach_provisional_audit};
 use crate::services::management::identity::ClaimedIdentity;
 use crate::services::management::path::{ManagementPath, PathResource};
 pub(crate) use crate::services::management::path::{is_for_connections, is_for_one_connection};
@@ -83,11 +75,8 @@ use crate::services::management::response::{ManagementRejection, ManagementSucce
 /// an ID that AWS's SDKs create for each call, and repeat in its retries. The SDKs for PHP and
 /// Android use the name with `aws`.
 const KEY_HEADERS: [&str; 3] = [IDEMPOTENCY_KEY, "amz-sdk-invocation-id", "aws-sdk-invocation-id"];
-const NO_API_GATEWAY_V2: &str = "Posthorn does not have the ApiGatewayV2 API. Convert your definition with `posthorn import`, \
-                                 and deploy it with `posthorn deploy`";
-const WRONG_PORT: &str = "this port is for backends: clients connect to edge.listen";
 
-/// Serves `@connections`, `@groups` and `@users` at one listener.
+/// Serves the management API at one listener.
 pub(crate) struct ManagementApi {
     engine: Arc<Engine>,
     callers: Arc<Callers>,
@@ -99,12 +88,16 @@ pub(crate) struct ManagementApi {
     timeout: Duration,
 }
 
-/// Where the outcome of a call for one connection is recorded.
-struct CallRecords<'a> {
-    /// The call's line in the access log.
-    logged_call: &'a mut Option<LoggedCall>,
-    /// `None` unless the call is a post.
-    post: Option<&'a mut PostRecord>,
+/// The records of one request. [`ManagementApi::respond`] begins each as soon as it knows enough,
+/// and [`handle`] ends them, whatever the outcome is.
+#[derive(Default)]
+struct CallRecords {
+    /// Counts the request if it is a *post*: a message for one connection. Begins before any check.
+    post: Option<PostRecord>,
+    /// The line in the access log. Begins once the stage is known.
+    access_log: Option<LoggedCall>,
+    /// Begins once the caller has authenticated.
+    span: TraceSpan,
 }
 
 impl ManagementApi {
@@ -125,24 +118,17 @@ impl ManagementApi {
     }
 
     /// Checks and performs one request.
-    ///
-    /// Sets `logged_call` for the access log as soon as the stage is known, and `span` once the
-    /// caller has authenticated. Sets `post` before any check, if the request is a *post*: a
-    /// message for one connection.
     async fn respond(
         &self,
         request: Request,
-        logged_call: &mut Option<LoggedCall>,
-        span: &mut TraceSpan,
-        post: &mut Option<PostRecord>,
+        records: &mut CallRecords,
     ) -> Result<ManagementSuccess, ManagementRejection> {
         let (mut head, body) = request.into_parts();
         let Some(target) = ManagementPath::parse(head.uri.path()) else {
             // Boxed, so that the futures of other requests stay small.
-            return Err(Box::pin(self.reject_malformed_path(&head, body, post)).await);
+            return Err(Box::pin(self.reject_malformed_path(&head, body, &mut records.post)).await);
         };
-        let verb = required_verb(&head.method, &target)?;
-        let id: Result<ConnectionId, _> = target.id.parse();
+        let verb = target.required_verb(&head.method)?;
         let host = request_host(&head).to_owned();
         let prefix = target.prefix.clone();
         let mut address = BackendAddress::resolve(&self.engine, &host, &prefix);
@@ -150,19 +136,19 @@ impl ManagementApi {
 
         // Rejected calls are logged, too. The response does not reveal whether the stage exists.
         let is_connection = target.resource == PathResource::Connection;
-        *logged_call = match (stage, &id) {
-            (Some(stage), Ok(id)) if is_connection => LoggedCall::new(stage, *id, &head),
-            _ => None,
-        };
-        if is_connection && verb == Verb::Post {
-            *post = Some(self.begin_post(&head, id.ok(), stage));
+        if is_connection {
+            let id = target.connection();
+            records.access_log = stage.and_then(|stage| LoggedCall::new(stage, id?, &head));
+            if verb == Verb::Post {
+                records.post = Some(self.begin_post(&head, id, stage));
+            }
         }
-        let (caller, body) = self.authenticate(&head, body, stage, post.as_mut()).await?;
+        let (caller, body) = self.authenticate(&head, body, stage, records.post.as_mut()).await?;
         // From here on, a deletion appears in the audit log even if it is rejected.
         attach_provisional_audit(verb, &caller, &mut head, &target);
-        *span = begin_http(&head, target.resource.route());
+        records.span = begin_http(&head, target.resource.route());
         if is_connection {
-            set_connection_id(span, &target.id);
+            set_connection_id(&mut records.span, &target.id);
         }
 
         // Apply the caller's rate limit, and then the account's. Reserve memory for the call until
@@ -172,28 +158,13 @@ impl ManagementApi {
         let _memory_charge = CallCharge::new(&self.engine, &head.extensions, body.len())
             .map_err(|_| ManagementRejection::NoCapacity)?;
 
-        let request = HttpRequest { head: &head, body, trace: span.context() };
-        if is_connection {
-            address.widen_if_empty(&caller);
-            let records = CallRecords { logged_call, post: post.as_mut() };
-            let outcome =
-                self.act_on_connection(&address, &target, &caller, request, records).await;
-            if let Some(post) = post
-                && address.has_listed_call()
-            {
-                post.end_unlisted(PostEnd::UnservedAddress);
-            }
-            return outcome;
+        let request = HttpRequest { head: &head, body, trace: records.span.context() };
+        if !is_connection {
+            // The path has `@groups` or `@users`. This future is almost twice as large as a post's.
+            return Box::pin(self.act_on_topic(&address, target, &caller, request)).await;
         }
-        let Some(stage) =
-            address.stage_for_topics(&caller).map_err(ManagementRejection::from_address_error)?
-        else {
-            // Blame the address only if no other node may accept the call.
-            Box::pin(self.confirm_rejection(&address, &target, &caller)).await?;
-            return Err(self.reject_address(&address, &head, &target, &caller));
-        };
-        // Boxed, because this future is almost twice as large as that of a post.
-        Box::pin(self.act_on_topic(target, stage, &caller, request)).await
+        address.widen_if_empty(&caller);
+        self.act_on_connection(&address, &target, &caller, request, records).await
     }
 
     /// Begins the record of a post. `stage` is the one that its address selects.
@@ -256,101 +227,6 @@ impl ManagementApi {
         Ok((caller, body))
     }
 
-    /// Returns the rejection for a path that has none of this API's forms. Only an authenticated
-    /// caller gets advice on the right path.
-    async fn reject_malformed_path(
-        &self,
-        head: &Parts,
-        body: Body,
-        post: &mut Option<PostRecord>,
-    ) -> ManagementRejection {
-        let stages = self.engine.stages();
-        let path = head.uri.path().replace("%40", "@");
-        let wrong = WrongAddress::new(&stages, request_host(head), &path, None);
-        // A WebSocket client has connected to the wrong port.
-        if head.headers.contains_key(SEC_WEBSOCKET_KEY) {
-            wrong.record_stranger(WRONG_PORT);
-            return ManagementRejection::UnknownPath;
-        }
-        // An AWS tool is calling the API that manages API definitions.
-        if path.starts_with("/v2/") && PathResource::in_path(&path).is_none() {
-            return ManagementRejection::WrongPath(NO_API_GATEWAY_V2.to_owned());
-        }
-        let Some(resource) = PathResource::in_path(&path) else {
-            return ManagementRejection::UnknownPath;
-        };
-        if resource == PathResource::Connection && head.method == Method::POST {
-            *post = Some(self.begin_post(head, named_connection::in_path(&path), None));
-        }
-        let Ok((caller, _)) = self.authenticate(head, body, None, post.as_mut()).await else {
-            return ManagementRejection::UnknownPath;
-        };
-
-        let misdirected = MisdirectedCall::new(&stages, wrong, &caller);
-        let advice = format!(
-            "the path is malformed. Use {endpoint}{}, and give an SDK only {endpoint}",
-            resource.route(),
-            endpoint = misdirected.endpoint()
-        );
-        let connection = named_connection::in_path(&path);
-        misdirected.record_with_connection(&self.engine, &caller, connection, &advice);
-        ManagementRejection::WrongPath(advice)
-    }
-
-    /// Confirms that the caller has no stage at this address. Fails with a temporary error if
-    /// another node may have one, so that the caller retries.
-    async fn confirm_rejection(
-        &self,
-        address: &BackendAddress<'_>,
-        target: &ManagementPath,
-        caller: &Caller,
-    ) -> Result<(), ManagementRejection> {
-        let id = match &target.member {
-            Some(Members::ConnectionId(id)) => id.parse().ok(),
-            _ if target.resource == PathResource::Connection => target.id.parse().ok(),
-            _ => None,
-        };
-        let deadline = Instant::now() + self.timeout;
-        address
-            .confirm_rejection(caller, id, deadline)
-            .await
-            .map_err(ManagementRejection::from_address_error)
-    }
-
-    /// Records a call whose path prefix selects no stage, and returns its rejection.
-    fn reject_address(
-        &self,
-        address: &BackendAddress<'_>,
-        head: &Parts,
-        target: &ManagementPath,
-        caller: &Caller,
-    ) -> ManagementRejection {
-        let stages = self.engine.stages();
-        let wrong = WrongAddress::new(&stages, request_host(head), &target.prefix, None);
-        let misdirected = MisdirectedCall::new(&stages, wrong, caller);
-        let is_shared = address.is_shared() && !address.is_empty();
-        let cause =
-            if is_shared { "several APIs have a stage of this name" } else { misdirected.cause() };
-        let advice = format!("{cause}. Use {}{}", misdirected.endpoint(), target.resource.route());
-
-        if target.resource == PathResource::Connection {
-            let connection = target.id.parse().ok();
-            misdirected.record_with_connection(&self.engine, caller, connection, &advice);
-            return ManagementRejection::WrongPath(advice);
-        }
-
-        let no_api_id = "";
-        misdirected.record(&self.engine, [no_api_id, &target.prefix], &advice);
-        if head.method == Method::POST {
-            self.engine.metrics().publishes.on_unknown_stage();
-        }
-        let mut unknown = ApiError::unknown_stage(&self.engine, &target.prefix);
-        if is_shared {
-            SHARED_STAGE.clone_into(&mut unknown.message);
-        }
-        unknown.into()
-    }
-
     /// Authorizes and performs a call for one connection. If several APIs share the address, the
     /// response does not reveal them.
     async fn act_on_connection(
@@ -359,17 +235,17 @@ impl ManagementApi {
         target: &ManagementPath,
         caller: &Caller,
         request: HttpRequest<'_>,
-        CallRecords { logged_call, post }: CallRecords<'_>,
+        records: &mut CallRecords,
     ) -> Result<ManagementSuccess, ManagementRejection> {
         let head = request.head;
-        let verb = required_verb(&head.method, target)?;
+        let verb = target.required_verb(&head.method)?;
         let mut permitted_stages: Vec<_> = address.served().collect();
         permitted_stages
             .retain(|stage| caller.may(verb, &stage.identity.api_id, &stage.identity.name));
         let caller_scope = if permitted_stages.is_empty() { None } else { caller.scope(verb).ok() };
         // The caller has no permission for any stage at this address, or there is no such stage.
         let Some(caller_scope) = caller_scope else {
-            Box::pin(self.confirm_rejection(address, target, caller)).await?;
+            Box::pin(self.fail_if_served_elsewhere(address, target, caller)).await?;
             let api = address.unique_stage().map_or("*", |only| &only.identity.api_id);
             return Err(match address.served().next() {
                 Some(first) => deny(caller, verb, &head.method, api, first),
@@ -392,7 +268,7 @@ impl ManagementApi {
         // connection during the call, or only then learn of it.
         let stage = self.stage_for_log(&permitted_stages, id);
         let outcome = match queries::check_for_connection(head) {
-            Ok(()) => self.perform_on_connection(verb, id, scope.clone(), caller, request).await,
+            Ok(()) => self.perform_on_connection(id, scope.clone(), caller, request).await,
             Err(fault) => Err(ApiError::from(fault).into()),
         };
 
@@ -400,21 +276,20 @@ impl ManagementApi {
         if address.is_shared() || address.is_empty() {
             let stage = stage.or_else(|| self.stage_for_log(&permitted_stages, id));
             if let Some(stage) = stage {
-                *logged_call = LoggedCall::new(stage, id, head);
+                records.access_log = LoggedCall::new(stage, id, head);
             }
         }
         // The connection may only seem gone, because this node does not serve its stage yet.
         if let Err(ManagementRejection::Undelivered(DeliverError::Gone)) = outcome {
             let is_at_other_host = address.is_empty() && address.misses(id, &caller_scope);
-            let gone =
-                address.confirm_gone(caller, caller_scope, id, Instant::now() + self.timeout);
-            Box::pin(gone).await.map_err(ManagementRejection::from_address_error)?;
+            let deadline = Instant::now() + self.timeout;
+            Box::pin(address.fail_if_stage_unserved(caller, caller_scope, id, deadline)).await?;
             if is_at_other_host {
                 return Err(self.reject_address(address, head, target, caller));
             }
         }
 
-        if let Some(post) = post {
+        if let Some(post) = &mut records.post {
             match &outcome {
                 Ok(_) => post.on_outcome(Ok(()), &scope),
                 Err(ManagementRejection::Undelivered(error)) => {
@@ -451,43 +326,33 @@ impl ManagementApi {
     /// Posts to, gets or closes the connection `id`, which must lie within `scope`.
     async fn perform_on_connection(
         &self,
-        verb: Verb,
         id: ConnectionId,
         scope: Scope,
         caller: &Caller,
         HttpRequest { head, body, trace }: HttpRequest<'_>,
     ) -> Result<ManagementSuccess, ManagementRejection> {
         let deadline = Instant::now() + self.timeout;
-        let outcome = match verb {
-            Verb::Post => {
+        let outcome = match head.method {
+            Method::POST => {
                 let trace = trace.map(Box::new);
                 let post = Arc::new(Post { trace, ..parse_post(caller, head, body)? });
                 let sent = self.engine.calls.try_post(id, scope, post, deadline).await;
                 let outcome = sent.map_err(|WindowFull| ManagementRejection::NoCapacity)?;
                 outcome.map(|()| ManagementSuccess::Posted)
             }
-            Verb::Get => {
+            Method::GET => {
                 let found = self.engine.calls.get(id, scope, deadline).await;
                 found.map(|found| ManagementSuccess::Found(Box::new(found)))
             }
-            Verb::Delete => {
+            Method::DELETE => {
                 let frame = CloseFrame { code: 1000, reason: "Connection Closed Normally".into() };
-                let audit = audit_for_delete(caller, head, id).begin();
+                let audit = Audit::new(caller.name(), &head.extensions, "DeleteConnection");
+                let audit = audit.with_audience(format_args!("connection {id}")).begin();
                 let closed = self.engine.calls.close(id, scope, frame, deadline).await;
                 let closed_count = |_: &()| 1;
                 audit.end_counted(closed, closed_count).map(|()| ManagementSuccess::Deleted)
             }
-            Verb::List
-            | Verb::Group
-            | Verb::Connect
-            | Verb::Admin
-            | Verb::Metrics
-            | Verb::Inspect
-            | Verb::Operate
-            | Verb::Deploy
-            | Verb::Cell => {
-                return Err(ManagementRejection::MethodNotAllowed);
-            }
+            _ => return Err(ManagementRejection::MethodNotAllowed),
         };
         outcome.map_err(ManagementRejection::Undelivered)
     }
@@ -503,11 +368,10 @@ pub(crate) async fn handle(
     }
 
     let request_meta = ids::request(None);
-    let mut logged_call = None;
-    let mut span = TraceSpan::default();
     let remote = request.extensions().get::<Remote>().copied();
-    let mut post = None;
-    let outcome = management.respond(request, &mut logged_call, &mut span, &mut post).await;
+    let mut records = CallRecords::default();
+    let outcome = management.respond(request, &mut records).await;
+    let CallRecords { post, access_log, span } = records;
     if let (Some(mut post), Err(rejection)) = (post, &outcome) {
         rejection.end_post(&mut post, management.bodies.bytes_max);
     }
@@ -523,48 +387,10 @@ pub(crate) async fn handle(
 
     let request_meta = context::RequestMeta { trace: span.context(), ..request_meta };
     end_http(span, response.status());
-    if let Some(logged_call) = logged_call {
-        logged_call.log(request_meta, &response, fault.as_deref());
+    if let Some(access_log) = access_log {
+        access_log.log(request_meta, &response, fault.as_deref());
     }
     response
-}
-
-/// Returns the permission that a request needs. Fails if its path does not support its method.
-fn required_verb(method: &Method, target: &ManagementPath) -> Result<Verb, ManagementRejection> {
-    match (method, &target.member) {
-        (&Method::POST, None) => Ok(Verb::Post),
-        (&Method::GET, None) => Ok(Verb::Get),
-        (&Method::DELETE, None) => Ok(Verb::Delete),
-        (_, None) => Err(ManagementRejection::MethodNotAllowed),
-        (&Method::PUT | &Method::DELETE, Some(_)) => Ok(Verb::Group),
-        (_, Some(_)) => Err(ManagementRejection::MemberMethodNotAllowed),
-    }
-}
-
-/// Attaches a provisional line of the audit log to a request that deletes a connection or a
-/// *history* (the stored messages of a topic). The line reports a rejection when the request is
-/// dropped, unless the deletion has replaced it with its own.
-fn attach_provisional_audit(
-    verb: Verb,
-    caller: &Caller,
-    head: &mut Parts,
-    target: &ManagementPath,
-) {
-    let (call, audience) = match (verb, target.resource, target.subresource) {
-        (Verb::Delete, PathResource::Connection, _) => {
-            ("DeleteConnection", format!("connection {}", target.id))
-        }
-        (Verb::Delete, _, Some(path::Subresource::History)) => {
-            ("DeleteHistory", head.uri.path().to_owned())
-        }
-        _ => return,
-    };
-    audit::expect(&mut head.extensions, caller.name(), call, &audience);
-}
-
-fn audit_for_delete(caller: &Caller, head: &Parts, id: impl std::fmt::Display) -> Audit {
-    let audit = Audit::new(caller.name(), &head.extensions, "DeleteConnection");
-    audit.with_audience(format_args!("connection {id}"))
 }
 
 /// Parses the connection ID in the path. An ID in API Gateway's own format counts as a connection

@@ -10,8 +10,13 @@
 
 use std::borrow::Cow;
 
+use axum::http::Method;
 use percent_encoding::percent_decode_str;
+use posthorn_auth::principal::Verb;
 use posthorn_proto::v1::audience::Members;
+use posthorn_types::ids::ConnectionId;
+
+use crate::services::management::response::ManagementRejection;
 
 /// The kind of thing that a path addresses: `@connections`, `@groups` or `@users`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,6 +126,27 @@ impl ManagementPath {
             subresource,
             member,
         })
+    }
+
+    /// Returns the connection that the path names, if its ID is valid.
+    pub(super) fn connection(&self) -> Option<ConnectionId> {
+        match &self.member {
+            Some(Members::ConnectionId(id)) => id.parse().ok(),
+            _ if self.resource == PathResource::Connection => self.id.parse().ok(),
+            _ => None,
+        }
+    }
+
+    /// Returns the permission that a request needs. Fails if the path lacks its method.
+    pub(super) fn required_verb(&self, method: &Method) -> Result<Verb, ManagementRejection> {
+        match (method, &self.member) {
+            (&Method::POST, None) => Ok(Verb::Post),
+            (&Method::GET, None) => Ok(Verb::Get),
+            (&Method::DELETE, None) => Ok(Verb::Delete),
+            (_, None) => Err(ManagementRejection::MethodNotAllowed),
+            (&Method::PUT | &Method::DELETE, Some(_)) => Ok(Verb::Group),
+            (_, Some(_)) => Err(ManagementRejection::MemberMethodNotAllowed),
+        }
     }
 }
 

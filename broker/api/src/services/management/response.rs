@@ -20,6 +20,7 @@ use tonic::Code;
 use crate::checks::grpc_status::ApiError;
 use crate::checks::http_request::with_unreached_cells;
 use crate::checks::posts::record::PostRecord;
+use crate::checks::stages::known_stages::StageDoubt;
 
 pub(super) const ERROR_TYPE: &str = "x-amzn-errortype";
 /// How much of a malformed connection ID the response repeats.
@@ -72,6 +73,8 @@ pub(super) enum ManagementRejection {
     /// This node cannot serve the request's address (its host and the path before `/@connections`)
     /// now, but another node may.
     Unserved,
+    /// Like `Unserved`, for a stage that is known to have connections.
+    UnservedStage,
     Throttled(Throttled),
     /// The call was valid, but could not be performed on the connection.
     Undelivered(DeliverError),
@@ -110,17 +113,17 @@ impl ManagementSuccess {
     }
 }
 
-impl ManagementRejection {
-    /// Converts the error of a node that cannot say what an address means, or that does not serve
-    /// its stage.
-    pub(super) fn from_address_error(error: DeliverError) -> ManagementRejection {
-        if error == DeliverError::BUSY {
-            ManagementRejection::Unserved
-        } else {
-            ManagementRejection::Undelivered(error)
+impl From<StageDoubt> for ManagementRejection {
+    fn from(doubt: StageDoubt) -> ManagementRejection {
+        match doubt {
+            StageDoubt::Unserved => ManagementRejection::UnservedStage,
+            StageDoubt::Other(DeliverError::BUSY) => ManagementRejection::Unserved,
+            StageDoubt::Other(error) => ManagementRejection::Undelivered(error),
         }
     }
+}
 
+impl ManagementRejection {
     /// Returns why the caller's credential was rejected, for logs. Returns `None` if there was no
     /// credential, or if it was not the cause.
     pub(super) fn credential_fault(&self) -> Option<String> {
@@ -142,6 +145,7 @@ impl ManagementRejection {
             | ManagementRejection::Busy
             | ManagementRejection::NoCapacity
             | ManagementRejection::Unserved
+            | ManagementRejection::UnservedStage
             | ManagementRejection::Throttled(_)
             | ManagementRejection::Api(_)
             | ManagementRejection::Undelivered(_) => None,
@@ -155,6 +159,7 @@ impl ManagementRejection {
             // The checks that reject for these causes list the call themselves.
             ManagementRejection::WrongPath(_) => post.end_unlisted(PostEnd::UnknownAddress),
             ManagementRejection::Denied(_) => post.end_unlisted(PostEnd::Denied),
+            ManagementRejection::UnservedStage => post.end_unlisted(PostEnd::UnservedAddress),
             ManagementRejection::Busy | ManagementRejection::NoCapacity => {
                 post.end_unlisted(PostEnd::Busy);
             }
@@ -260,7 +265,9 @@ impl ManagementRejection {
                 parts(StatusCode::BAD_REQUEST, "BadRequestException", &message)
             }
             ManagementRejection::NoKeys => unavailable(NO_KEYS),
-            ManagementRejection::Unserved => unavailable(UNSERVED),
+            ManagementRejection::Unserved | ManagementRejection::UnservedStage => {
+                unavailable(UNSERVED)
+            }
             ManagementRejection::Busy => unavailable("too many requests are in progress"),
             ManagementRejection::Throttled(Throttled { retry_after }) => {
                 too_many_requests(retry_after, "Too Many Requests")

@@ -38,21 +38,26 @@ use crate::checks::http_request::{HttpRequest, check_content_encoding, data_type
 use crate::checks::inputs::queries;
 use crate::checks::invalid_calls;
 use crate::services::groups::parse_groups;
+use crate::services::management::address::BackendAddress;
 use crate::services::management::path::{ManagementPath, PathResource, Subresource};
 use crate::services::management::response::{ManagementRejection, ManagementSuccess};
 use crate::services::management::{ManagementApi, find_idempotency_key};
 
 impl ManagementApi {
-    /// Performs a call for a group or a user of `stage`, which is an instance of an API. If there
-    /// are other *cells* (linked clusters) that the call does not go to, the result has their
-    /// number.
+    /// Performs a call for a group or a user. If there are other *cells* (linked clusters) that the
+    /// call does not go to, the result has their number.
     pub(super) async fn act_on_topic(
         &self,
+        address: &BackendAddress<'_>,
         target: ManagementPath,
-        stage: &Stage,
         caller: &Caller,
         request: HttpRequest<'_>,
     ) -> Result<ManagementSuccess, ManagementRejection> {
+        let Some(stage) = address.stage_for_topics(caller)? else {
+            self.fail_if_served_elsewhere(address, &target, caller).await?;
+            return Err(self.reject_address(address, request.head, &target, caller));
+        };
+
         // A call for one connection goes to its cell, whichever that is.
         let is_for_connection = matches!(target.member, Some(Members::ConnectionId(_)));
         let unreached_cells = if is_for_connection {
