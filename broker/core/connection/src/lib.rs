@@ -11,24 +11,11 @@
 //!       +---------------------+-------------------------+
 //! ```
 //!
-//! The *directory* is the cluster's replicated list of connections. To *register* a connection is
-//! to add it there, and to *retire* it is to end it for good and remove it. A *run* is one lifetime
-//! of this node in the cluster. It is *fenced* when the cluster has evicted it, or when it has had
-//! no contact with the leader for too long. `$connect` and `$disconnect` are the calls that notify
-//! the backend of the connection's beginning and end. To *dispatch* a client's message is to pass
-//! it to its route, and so to a backend. The message is then *in flight* until it is *handled*: the
+//! To *register* a connection is to add it to the directory, and to *retire* it is to end it for
+//! good and remove it. This node's run is *fenced* when the cluster has evicted it, or when it has
+//! had no contact with the leader for too long. To *dispatch* a client's message is to pass it to
+//! its route, and so to a backend. The message is then *in flight* until it is *handled*: the
 //! backend has responded, or never will.
-//!
-//! A client with a reliable subprotocol may lose its socket and resume on another: see
-//! [`Connection::allow_recovery`]. Until then, the connection is suspended:
-//!
-//! ```text
-//!         socket ended              timed out, close
-//!  Open ----------------> Suspended ---------------> Closed
-//!    ^                        |  ^
-//!    +------------------------+  | taken over from another node
-//!             resumed
-//! ```
 //!
 //! Output and input end separately, so that no message of the client is lost:
 //!
@@ -55,6 +42,7 @@ pub mod compression;
 pub mod frames;
 mod inbox;
 mod open;
+mod resuming;
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -152,22 +140,6 @@ impl Connection {
         }
     }
 
-    /// Creates a connection that this node has taken over. It is suspended until its client
-    /// resumes.
-    pub fn taken_over(
-        now: Instant,
-        limits: Arc<Limits>,
-        lifetime_max: Option<Duration>,
-    ) -> Connection {
-        let until = now + limits.absence_max;
-        Connection {
-            state: ConnectionPhase::Suspended { until, cause: CloseCause::Lost },
-            is_recoverable: true,
-            actions: SmallVec::new(),
-            ..Connection::new(limits, lifetime_max)
-        }
-    }
-
     /// Closes the connection at this time at the latest, because the client's credentials expire.
     pub fn expire_at(&mut self, expires_at: Instant) {
         self.expires_at = Some(expires_at);
@@ -175,26 +147,6 @@ impl Connection {
 
     pub fn has_lifetime(&self) -> bool {
         self.lifetime_ms_max.is_some()
-    }
-
-    /// Lets the client resume. The connection is then kept for some time after its socket has
-    /// ended, unless the client or the server has closed it for good.
-    pub fn allow_recovery(&mut self) {
-        self.is_recoverable = true;
-    }
-
-    /// Moves the connection out, and leaves a closed one in its place.
-    pub fn take(&mut self) -> Connection {
-        let new = Connection::new(self.limits.clone(), None);
-        let ended = Connection { state: ConnectionPhase::Closed, actions: SmallVec::new(), ..new };
-        std::mem::replace(self, ended)
-    }
-
-    /// Reopens a suspended connection, because its client has a socket again.
-    pub fn on_resumed(&mut self, now: Instant) {
-        if let ConnectionPhase::Suspended { .. } = self.state {
-            self.state = self.opened(now);
-        }
     }
 
     /// Reports that the directory entry is committed. From now on, other nodes can find the
@@ -545,23 +497,6 @@ impl Connection {
         }
     }
 
-    /// Restarts the time that a suspended connection waits for its client (`absence_max`) at
-    /// `from`, because the client may have been unable to resume until then. Never shortens the
-    /// wait.
-    pub fn count_absence_from(&mut self, from: Instant) {
-        if let ConnectionPhase::Suspended { until, .. } = &mut self.state {
-            *until = (from + self.limits.absence_max).max(*until);
-        }
-    }
-
-    /// Ends a suspended connection, because its client cannot resume any more.
-    pub fn end_absence(&mut self) {
-        if let ConnectionPhase::Suspended { cause, .. } = &self.state {
-            let cause = cause.clone();
-            self.retire(Some(cause));
-        }
-    }
-
     /// Returns when [`Connection::handle_timeout`] must be called next.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let due = match &self.state {
@@ -578,16 +513,6 @@ impl Connection {
             }
         };
         earlier(due, self.expiry())
-    }
-
-    /// Whether the connection is closing or suspended, and its client may resume it.
-    pub fn may_resume(&self) -> bool {
-        let cause = match &self.state {
-            ConnectionPhase::Closing(Closing { cause, .. })
-            | ConnectionPhase::Suspended { cause, .. } => cause,
-            _ => return false,
-        };
-        self.is_recoverable && cause.is_resumable()
     }
 
     /// Whether the connection is open, and a planned close waits.
@@ -629,13 +554,6 @@ impl Connection {
     /// Whether the client's next message would be dispatched at once.
     pub fn has_capacity(&self) -> bool {
         self.inbox.has_capacity(self.in_flight_max())
-    }
-
-    /// Whether another node could continue with the socket: the connection is open, no close is
-    /// planned, and no message has to wait.
-    pub fn is_movable(&self) -> bool {
-        matches!(&self.state, ConnectionPhase::Open(open) if open.planned_close().is_none())
-            && self.has_capacity()
     }
 
     /// Returns the current limit for messages in flight. It allows no further message while
@@ -694,21 +612,6 @@ impl Connection {
         let close_frame = Action::SendClose(cause.frame());
         self.enter(ConnectionPhase::Closing(Closing::new(now, cause, &self.limits)), [close_frame]);
         self.discard_backlog_if_moving(now);
-    }
-
-    /// Stops the input if this node is shutting down, the client can resume, and messages wait for
-    /// dispatch.
-    ///
-    /// Such a connection moves to another node after its last call to a backend, and its client
-    /// cannot resume before that. Waiting messages would prolong that time, so they are discarded.
-    /// The client repeats the requests that got no response.
-    fn discard_backlog_if_moving(&mut self, now: Instant) {
-        if self.inbox.has_waiting()
-            && self.is_recoverable
-            && matches!(self.close_cause(), Some(CloseCause::Drained(_)))
-        {
-            self.stop_input(now);
-        }
     }
 
     /// Whether messages wait for dispatch, or the node has stopped reading the socket.
