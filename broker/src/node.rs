@@ -532,7 +532,7 @@ fn spawn_engine_tasks(
     // A node that is cut off disconnects clients so that they resume at another node. It must do so
     // well before their time to resume ends.
     let failover = config.cluster.pause_failover_s.0.min(config.edge.recovery_timeout_s.0 * 2 / 3);
-    spawn(tasks, stop, engine.cut_off.clone().fail_over(failover));
+    spawn(tasks, stop, engine.cut_off.clone().handle_pauses(failover));
 }
 
 /// Spawns the tasks that maintain the metrics and the operators' counters.

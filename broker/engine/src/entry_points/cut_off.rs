@@ -1,16 +1,12 @@
-//! Sends clients away from a node that may be cut off from the cluster, if their connections have a
-//! *standby*: another node with a copy.
+//! Sends clients to their standbys while this node may be cut off from the cluster.
 //!
-//! A node is *paused* while its *lease*, its right to work without hearing from the cluster's
-//! leader, has expired. If a paused node reaches few other nodes, it cannot know whether the
-//! cluster is down, or has evicted it and gone on without it.
+//! A node is *paused* while its lease has expired. If a paused node reaches few other nodes, it
+//! cannot know whether the cluster is down, or has evicted it and gone on without it.
 //!
 //! After an eviction, standbys take the node's connections over and wait for the clients. The pause
 //! can outlast that wait, so clients that stay here would lose their connections. Therefore the
 //! node closes their sockets, but keeps the connections' state. Each client then resumes at its
 //! standby, or at this node when the pause ends.
-//!
-//! Nodes are identified by their *run* (`NodeRun`), one lifetime of a node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +20,7 @@ use posthorn_types::close::CloseCause;
 use posthorn_types::ids::NodeRun;
 use tracing::warn;
 
-use crate::delivery::{ConnectionHandle, Delivery, await_callback, for_each_connection};
+use crate::delivery::{ConnectionHandle, Delivery, for_each_connection};
 use crate::services::Services;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,23 +46,18 @@ impl CutOffMonitor {
         }
     }
 
-    /// Sends clients away in each pause that lasts longer than `delay`. Never returns.
-    pub async fn fail_over(self: Arc<CutOffMonitor>, delay: Duration) {
+    /// Handles each pause of this node. Clients are sent away once it has lasted for `delay`. Never
+    /// returns.
+    pub async fn handle_pauses(self: Arc<CutOffMonitor>, delay: Duration) {
         let mut ready = self.consensus.watch_ready();
         while ready.wait_for(|is_ready| !is_ready).await.is_ok() {
-            // A pause has begun. A connection's task may have stopped reading because its messages
-            // are in flight. Wake it, so that it reads on and responds to Pings.
-            let wake = |handle: Arc<ConnectionHandle>| {
-                if handle.read(|session| session.calls.in_flight()) > 0 {
-                    handle.attachment.waker.wake();
-                }
-            };
-            for_each_connection(&self.delivery, wake).await;
+            self.wake_blocked_readers().await;
 
             let sending_away = async {
                 tokio::time::sleep(delay).await;
                 loop {
-                    self.send_away().await;
+                    self.update_unreachable_standbys().await;
+                    self.close_cut_off_sockets().await;
                     tokio::time::sleep(CHECK_INTERVAL).await;
                 }
             };
@@ -84,16 +75,25 @@ impl CutOffMonitor {
         self.standby_of(handle).is_some_and(|standby| unreachable.contains(&standby))
     }
 
-    /// Updates the set of unreachable standbys, and closes the sockets of their connections.
-    async fn send_away(self: &Arc<CutOffMonitor>) {
-        let monitor = self.clone();
-        let add_standby = move |standbys: &mut BTreeSet<NodeRun>, handle: Arc<ConnectionHandle>| {
-            standbys.extend(monitor.standby_of(&handle));
+    /// Wakes the connections that may have stopped reading until their backends respond. No backend
+    /// is called in a pause, so they must read on, or their clients' Pings would get no Pong.
+    async fn wake_blocked_readers(&self) {
+        let wake = |handle: Arc<ConnectionHandle>| {
+            if handle.read(|session| session.calls.in_flight()) > 0 {
+                handle.attachment.waker.wake();
+            }
         };
-        let Delivery { local, registry, .. } = &*self.delivery;
-        let standbys =
-            await_callback(|then| local.fold(registry.iter(), BTreeSet::new(), add_standby, then));
-        let standbys = standbys.await.unwrap_or_default();
+        for_each_connection(&self.delivery, wake).await;
+    }
+
+    /// Probes the standbys of all connections, and stores those to which clients must be sent.
+    async fn update_unreachable_standbys(&self) {
+        let mut standbys = BTreeSet::new();
+        for handle in self.delivery.registry.iter() {
+            standbys.extend(self.standby_of(&handle));
+            // There may be millions of connections, so let other tasks run.
+            tokio::task::coop::consume_budget().await;
+        }
 
         // A standby that responds would tell this node of an eviction. So only the unreachable
         // standbys matter.
@@ -110,7 +110,9 @@ impl CutOffMonitor {
                 "sending clients to standbys that this node cannot reach"
             );
         }
+    }
 
+    async fn close_cut_off_sockets(self: &Arc<CutOffMonitor>) {
         let monitor = self.clone();
         let close = move |handle: Arc<ConnectionHandle>| {
             // A suspended connection has no socket to close.
