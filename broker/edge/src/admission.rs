@@ -195,8 +195,8 @@ impl ListenerAdmission {
             .map_err(|_| Refused::TooFast)
     }
 
-    /// Acquires the permits for a resuming client or an API call, which may exceed the limits for
-    /// new clients. Fails only for lack of files or of overflow permits.
+    /// Acquires the permits for an exempt socket, which may exceed the limits for new clients.
+    /// Fails only for lack of files or of overflow permits.
     pub(super) fn admit_exempt(
         &self,
         permits: &mut Permits,
@@ -301,11 +301,7 @@ impl AdmissionLimits {
             memory: settings.memory_bytes_max.0.map(MemoryLimit::new),
             retry_after_max: settings.retry_after_max_s.0,
             handshake_timeout: settings.handshake_timeout_ms.0,
-            head: HeadLimits {
-                header_bytes_max: settings.header_bytes_max as usize,
-                url_bytes_max: settings.url_bytes_max as usize,
-                hub_url_bytes_max: settings.for_hubs().url_bytes_max as usize,
-            },
+            head: HeadLimits::new(settings),
         }
     }
 }

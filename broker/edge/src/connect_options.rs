@@ -1,11 +1,10 @@
 //! Parses the options in the URL of a new client: the encoding of its messages, and the earlier
-//! messages that it wants replayed from a *history* (the recent messages that the cluster keeps).
+//! messages that it wants replayed from a history.
 //!
-//! It also validates the mode `sendToGroup` of a *hub* (an endpoint for the protocols of Azure Web
-//! PubSub). In that mode, all messages of the client go to one group.
+//! It also validates the mode `sendToGroup` of a hub, in which all messages go to one group.
 
 use posthorn_api_gateway::route::table::RouteKey;
-use posthorn_engine::entry_points::Engine;
+use posthorn_engine::entry_points::{Engine, StageAddress};
 use posthorn_session::encodings::envelope::EnvelopeFormat;
 use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
 use posthorn_session::profile::ConnectOptions;
@@ -17,21 +16,23 @@ use posthorn_types::message::history::Replay;
 use posthorn_types::message::names;
 use posthorn_types::spelling::is_near;
 
-use crate::event_stream::last_event_id;
 use crate::request::{HandshakeHead, HandshakeKind};
 
 const MODE: &str = "webpubsub_mode";
 const NO_ECHO: &str = "noEcho";
+/// Libraries that avoid the header `Last-Event-ID` send its value in one of these parameters.
+const ID_PARAMETERS: [&str; 2] = ["lastEventId", "lastEventID"];
 
 /// Parses the options of a client's request, and warns about parameters that look misspelled. The
 /// error says which parameter is invalid.
 pub(super) fn parse_connect_options(
     engine: &Engine,
     head: &HandshakeHead,
+    address: StageAddress<'_>,
     stage: &Stage,
     info: &ConnectionInfo,
-    is_of_hub: bool,
 ) -> Result<ConnectOptions, &'static str> {
+    let is_of_hub = address.hub.is_some();
     let query = HttpFields::from_query(head.query.as_deref().unwrap_or_default());
 
     // A similar name may be a parameter of the application, so it only causes a warning.
@@ -50,8 +51,7 @@ pub(super) fn parse_connect_options(
         }
     }
 
-    // A *stage* is the API instance that the client connects to. Its histories may be *foreign*:
-    // defined only at other nodes so far, as during a rollout.
+    // A *foreign* history is defined only at other nodes so far, as during a rollout.
     let has_events_or_histories = !stage.topics.is_empty()
         || stage.accepts_sse_clients
         || engine.topics.has_foreign_history(&info.endpoint.api_id, &info.endpoint.stage);
@@ -93,6 +93,18 @@ pub(super) fn parse_connect_options(
         None => None,
     };
     Ok(ConnectOptions { encoding, replay: Replay { after, last } })
+}
+
+/// Returns the ID of the last event that the client has received. The header takes precedence over
+/// the URL's parameters, because a browser reconnects with the same URL.
+pub(super) fn last_event_id(head: &HandshakeHead) -> Option<String> {
+    if head.kind != HandshakeKind::Events {
+        return None;
+    }
+    let query = HttpFields::from_query(head.query.as_deref().unwrap_or_default());
+    let parameters = ID_PARAMETERS.into_iter().filter_map(|name| query.last(name));
+    let mut ids = head.header("last-event-id").into_iter().chain(parameters);
+    ids.find(|id| !id.is_empty()).map(str::to_owned)
 }
 
 /// Validates `webpubsub_mode`, and the parameters `group` and `noEcho` that belong to it.

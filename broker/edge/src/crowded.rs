@@ -9,11 +9,9 @@
 use std::time::Instant;
 
 use posthorn_engine::delivery::ConnectionHandle;
-use posthorn_telemetry::Refused;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::Edge;
-use crate::response::{HttpResponse, reject};
+use crate::response::HttpResponse;
 use crate::resuming_client::ResumingClient;
 
 /// The byte with which an owner makes a crowded node defer the client. No HTTP response begins with
@@ -32,7 +30,7 @@ pub(super) fn should_defer(
     client: &ResumingClient,
     handle: &ConnectionHandle,
 ) -> bool {
-    let away_max = edge.hub_limits.connection.absence_max / DEFERRED_SHARE;
+    let away_max = edge.limits.hub.connection.absence_max / DEFERRED_SHARE;
     client.is_crowded
         && edge.engine.returning.may_return(handle, &client.token)
         && handle.read(|session| session.details(Instant::now())).is_some_and(|details| {
@@ -46,13 +44,5 @@ pub(super) fn crowded_response(edge: &Edge) -> HttpResponse {
     if let Some(balancer) = &edge.balancer {
         balancer.on_rejected();
     }
-    HttpResponse::message(503, "Service Unavailable").with_header("Retry-After", "1")
-}
-
-/// Rejects a resuming client, so that it tries another node.
-pub(super) async fn defer<S>(edge: &Edge, stream: &mut S)
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
-    reject(edge, stream, Refused::Balance, crowded_response(edge)).await;
+    HttpResponse::retry(503)
 }

@@ -1,4 +1,4 @@
-//! The responses to requests for server-sent events.
+//! The handshake of a client that asks for server-sent events.
 //!
 //! A browser gives up for good after any status but 200. So a temporary failure is sent as a stream
 //! that ends at once, and says when to reconnect.
@@ -6,60 +6,110 @@
 //! An empty line is written only after an event. Some libraries report any other empty line as a
 //! message without data.
 
+use posthorn_engine::entry_points::StageAddress;
 use posthorn_session::encodings::envelope::CLOSED_ID;
-use posthorn_types::http_fields::HttpFields;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::task::TaskTracker;
 
 use crate::Edge;
+use crate::connect_options::last_event_id;
+use crate::handshake::{self, ClientKind, HandshakeRequest};
+use crate::limits::ClientKindLimits;
 use crate::request::{HandshakeHead, HandshakeKind};
 use crate::response::HttpResponse;
-use crate::transport::events::Framing;
+use crate::task::ConnectionTask;
+use crate::transport::events::{EventStream, Framing};
+use crate::transport::tcp::OverTcp;
 
 const STREAM_HEADERS: [(&str, &str); 3] = [
     ("Content-Type", "text/event-stream"),
     ("Cache-Control", "no-cache, no-transform"),
     ("X-Accel-Buffering", "no"),
 ];
-/// Libraries that avoid the header `Last-Event-ID` send its value in one of these parameters.
-const ID_PARAMETERS: [&str; 2] = ["lastEventId", "lastEventID"];
 
-/// A request for server-sent events, to a stage (an instance of an API) that allows them.
-pub(super) struct EventRequest {
-    /// The headers that let the page read the response.
-    cors: Vec<(&'static str, String)>,
-    /// How the body of the response is delimited.
-    pub(super) framing: Framing,
+/// A client that asks for server-sent events.
+struct EventClient {
+    /// The headers that let the page read the response. `None` if the URL has no stage with
+    /// server-sent events.
+    cors: Option<Vec<(&'static str, String)>>,
+    /// The hub that the URL names by mistake. Hubs have no server-sent events.
+    hub: Option<String>,
 }
 
-impl EventRequest {
-    /// Returns `None` if the request is a WebSocket handshake, or has no stage with server-sent
-    /// events.
-    pub(super) fn from_head(edge: &Edge, head: &HandshakeHead) -> Option<EventRequest> {
-        if head.kind == HandshakeKind::WebSocket {
-            return None;
-        }
-        let stages = edge.engine.stages();
-        let is_sse = true;
-        let rules =
-            &stages.for_plain_client(&head.host, &head.path, is_sse)?.clients.allowed_origins;
-        let mut cors = vec![("Vary", "Origin".to_owned())];
-        match (rules, head.header("origin")) {
-            // Only pages whose origin the stage lists explicitly may send cookies.
-            (Some(rules), Some(origin)) if rules.allows_explicitly(origin) => cors.extend([
-                ("Access-Control-Allow-Origin", origin.to_owned()),
-                ("Access-Control-Allow-Credentials", "true".to_owned()),
-            ]),
-            // Without the header, the browser hides the response from a page that is not allowed.
-            (Some(rules), _) if !rules.allows_all() => (),
-            _ => cors.push(("Access-Control-Allow-Origin", "*".to_owned())),
-        }
-
-        let framing = if head.reads_chunks { Framing::Chunks } else { Framing::UntilClosed };
-        Some(EventRequest { cors, framing })
+/// Performs the handshake, and starts the task of the stream.
+pub(super) async fn open<S>(
+    edge: &Edge,
+    mut request: Box<HandshakeRequest<S>>,
+    hub: Option<String>,
+    tasks: &TaskTracker,
+) where
+    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
+{
+    let kind = EventClient { cors: cors_headers(edge, &request.head), hub };
+    if let Some(response) = kind.immediate_response(&request.head) {
+        response.send(&mut request.socket.stream).await;
+        return;
     }
 
+    let framing = if request.head.reads_chunks { Framing::Chunks } else { Framing::UntilClosed };
+    let Some(mut handshake) = handshake::connect(edge, request, &kind).await else { return };
+    let Some(client) = handshake.respond(200, &kind.opening(framing)).await else { return };
+    let socket = EventStream::new(client.stream, framing, kind.limits(edge).connection.pong_max);
+    ConnectionTask::new(handshake.guard, socket).spawn(client.permits, tasks);
+}
+
+fn cors_headers(edge: &Edge, head: &HandshakeHead) -> Option<Vec<(&'static str, String)>> {
+    let stages = edge.engine.stages();
+    let is_sse = true;
+    let rules = &stages.for_plain_client(&head.host, &head.path, is_sse)?.clients.allowed_origins;
+    let mut cors = vec![("Vary", "Origin".to_owned())];
+    match (rules, head.header("origin")) {
+        // Only pages whose origin the stage lists explicitly may send cookies.
+        (Some(rules), Some(origin)) if rules.allows_explicitly(origin) => cors.extend([
+            ("Access-Control-Allow-Origin", origin.to_owned()),
+            ("Access-Control-Allow-Credentials", "true".to_owned()),
+        ]),
+        // Without the header, the browser hides the response from a page that is not allowed.
+        (Some(rules), _) if !rules.allows_all() => (),
+        _ => cors.push(("Access-Control-Allow-Origin", "*".to_owned())),
+    }
+    Some(cors)
+}
+
+impl ClientKind for EventClient {
+    fn address<'a>(&'a self, head: &'a HandshakeHead) -> StageAddress<'a> {
+        StageAddress { host: &head.host, path: &head.path, hub: self.hub.as_deref(), is_sse: true }
+    }
+
+    fn limits<'e>(&self, edge: &'e Edge) -> &'e ClientKindLimits {
+        &edge.limits.event_stream
+    }
+
+    /// Adds the CORS headers to a response. A temporary failure (429 or 5xx) becomes a stream that
+    /// only says when to reconnect.
+    fn adapt(&self, mut response: HttpResponse) -> HttpResponse {
+        let Some(cors) = &self.cors else { return response };
+        if matches!(response.status, 429 | 500..) {
+            let wait_ms = response.retry_after_s().unwrap_or(1).saturating_mul(1000);
+            let text = format!(": status {}\n{}", response.status, retry_field(wait_ms));
+            response = HttpResponse::empty(200).with_body(text);
+            for (name, value) in STREAM_HEADERS {
+                response = response.with_header(name, value);
+            }
+        }
+
+        for (name, value) in cors {
+            response = response.with_header(name, value);
+        }
+        response
+    }
+}
+
+impl EventClient {
     /// Returns the response to a request that needs no connection: a CORS preflight, or a browser
     /// that reconnects after its connection was closed for good. `None` for other requests.
-    pub(super) fn immediate_response(&self, head: &HandshakeHead) -> Option<HttpResponse> {
+    fn immediate_response(&self, head: &HandshakeHead) -> Option<HttpResponse> {
+        self.cors.as_ref()?;
         let response = match head.kind {
             HandshakeKind::Preflight => {
                 let requested = head.header("access-control-request-headers").unwrap_or_default();
@@ -74,50 +124,20 @@ impl EventRequest {
         Some(self.adapt(response))
     }
 
-    /// Adds the CORS headers to a response. A temporary failure (429 or 5xx) becomes a stream that
-    /// only says when to reconnect.
-    pub(super) fn adapt(&self, mut response: HttpResponse) -> HttpResponse {
-        if matches!(response.status, 429 | 500..) {
-            let wait_ms = response.retry_after_s().unwrap_or(1).saturating_mul(1000);
-            let text = format!(": status {}\n{}", response.status, retry_field(wait_ms));
-            response = HttpResponse::empty(200).with_body(text);
-            for (name, value) in STREAM_HEADERS {
-                response = response.with_header(name, value);
-            }
-        }
-
-        for (name, value) in &self.cors {
-            response = response.with_header(name, value);
-        }
-        response
-    }
-
     /// Returns the first bytes of a stream: the response's head, and a `retry:` field that sets the
     /// client's delay before it reconnects.
-    pub(super) fn opening(&self) -> Vec<u8> {
-        let cors = self.cors.iter().map(|(name, value)| (*name, value.as_str()));
+    fn opening(&self, framing: Framing) -> Vec<u8> {
+        let cors = self.cors.iter().flatten().map(|(name, value)| (*name, value.as_str()));
         let mut headers = String::new();
-        for (name, value) in STREAM_HEADERS.into_iter().chain(cors).chain(self.framing.header()) {
+        for (name, value) in STREAM_HEADERS.into_iter().chain(cors).chain(framing.header()) {
             headers.push_str(&format!("{name}: {value}\r\n"));
         }
         let mut bytes =
             format!("HTTP/1.1 200 OK\r\n{headers}Connection: close\r\n\r\n").into_bytes();
         let retry_least_ms = 250;
-        self.framing.append(retry_field(retry_least_ms).as_bytes(), &mut bytes);
+        framing.append(retry_field(retry_least_ms).as_bytes(), &mut bytes);
         bytes
     }
-}
-
-/// Returns the ID of the last event that the client has received. The header takes precedence over
-/// the URL's parameters, because a browser reconnects with the same URL.
-pub(super) fn last_event_id(head: &HandshakeHead) -> Option<String> {
-    if head.kind != HandshakeKind::Events {
-        return None;
-    }
-    let query = HttpFields::from_query(head.query.as_deref().unwrap_or_default());
-    let parameters = ID_PARAMETERS.into_iter().filter_map(|name| query.last(name));
-    let mut ids = head.header("last-event-id").into_iter().chain(parameters);
-    ids.find(|id| !id.is_empty()).map(str::to_owned)
 }
 
 /// Returns a `retry:` field with a random delay between `least_ms` and twice that, so that clients

@@ -1,10 +1,9 @@
 //! The guard that cleans up after a connection, however the connection's task ends.
 //!
-//! A connection has entries in the *registry* (this node's table of its connections) and the
-//! *directory* (the cluster's table of all connections), and its backend expects a call of
-//! `$disconnect`. [`ConnectionGuard`] holds the connection's state machine, and performs the
-//! actions that end the connection. If the task panics or is cancelled, dropping the guard performs
-//! them.
+//! A connection has entries in this node's registry and in the directory, and its backend expects a
+//! call of `$disconnect`. [`ConnectionGuard`] holds the connection's state machine, and performs
+//! the actions that end the connection. If the task panics or is cancelled, dropping the guard
+//! performs them.
 //!
 //! A *reliable* client can resume its connection on a new socket. The old task's guard then
 //! *releases* the state machine without any cleanup, and the new task puts it into a new guard.
@@ -20,18 +19,16 @@ use posthorn_engine::entry_points::Engine;
 use posthorn_engine::sessions::tail::TailEventKind;
 use posthorn_session::Session;
 use posthorn_session::requests::login::Login;
-use posthorn_telemetry::FloodMeter;
-use posthorn_types::close::CloseCause;
+use posthorn_telemetry::{Closed, FloodMeter, Label as _};
+use posthorn_types::close::{CloseCause, CloseFrame};
 use posthorn_types::connect_outcome::ConnectOutcome;
-use posthorn_types::message::websocket::Message;
+use tracing::debug;
 
 /// The upper bound for the remaining lifetime of a token. A later time might not fit into an
 /// `Instant`.
 const LOGIN_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// A connection from its registration at this node until its socket is closed. Dropping the guard
-/// removes the connection from the node's registry and the directory, and calls `$disconnect` if it
-/// is due. This also happens if the connection's task panics.
+/// A connection from its registration at this node until its socket is closed.
 pub(super) struct ConnectionGuard {
     /// The state machine that decides the connection's pings, timeouts and close.
     pub(super) machine: Connection,
@@ -81,16 +78,9 @@ impl ConnectionGuard {
         handle.read(|session| {
             expire_with_login(&mut machine, session.profile.login(), Instant::now());
         });
-        ConnectionGuard {
-            machine,
-            handle,
-            engine,
-            is_open: true,
-            is_released: false,
-            unwritten_messages: 0,
-            has_discarded: None,
-            flood_meter: FloodMeter::default(),
-        }
+        let mut guard = ConnectionGuard::new(machine, engine, handle);
+        guard.is_open = true;
+        guard
     }
 
     /// Passes a timeout to the state machine. It first updates the token's expiry, because the
@@ -107,11 +97,10 @@ impl ConnectionGuard {
         self.machine.take()
     }
 
-    /// Counts the connection as open, when the response that opens it is sent. Returns the greeting
-    /// for the client, if its protocol has one.
-    pub(super) fn on_opened(&mut self) -> Option<Message> {
+    /// Counts the connection as open, when the response that opens it is sent.
+    pub(super) fn on_opened(&mut self) {
         self.is_open = true;
-        self.engine.clients.on_opened(&self.handle)
+        self.engine.clients.on_opened(&self.handle);
     }
 
     /// Counts a message of the client, to notice a flood.
@@ -131,21 +120,57 @@ impl ConnectionGuard {
 
     /// Suspends the session, because the client has lost its socket or is about to, and may resume.
     pub(super) fn suspend(&self) {
-        // Show the event only once to operators who follow the connection with a *tail*.
+        // Report the event only once.
         if !self.handle.read(Session::is_suspended) {
+            let reason = self.machine.end_cause().map(|cause| Closed::from(cause).name());
+            debug!(connection = %self.handle.info.connection, reason, "suspended a connection");
             self.handle.attachment.tails.show(|_| TailEventKind::Suspended);
         }
         self.handle.with(|session, out| session.suspend(Instant::now(), out));
     }
 
-    /// Suspends the session before a Close frame. In a drain, that waits for the client's
-    /// confirmations if callers need them.
-    pub(super) fn suspend_for_close(&self) {
+    /// Prepares the session for the Close frame. It accepts no more messages, unless the client may
+    /// resume.
+    pub(super) fn begin_close(&self) {
+        if !self.machine.may_resume() {
+            self.shut();
+            return;
+        }
+        // In a drain, the suspension waits for the client's confirmations if callers need them.
         let is_drain = matches!(self.machine.close_cause(), Some(CloseCause::Drained(_)));
         let must_wait = is_drain && self.handle.with(|session, _| session.begin_departure());
         if !must_wait {
             self.suspend();
         }
+    }
+
+    /// Returns the Close frame for the client, or `None` while accepted messages must precede it.
+    pub(super) fn due_close_frame(&self, frame: &Arc<CloseFrame>) -> Option<Arc<CloseFrame>> {
+        let should_reconnect = matches!(
+            self.machine.close_cause(),
+            Some(CloseCause::Drained(_) | CloseCause::Shed(_))
+        );
+        self.handle.read(|session| {
+            // The client should reconnect to another node, but the operator has configured a close
+            // code that Posthorn's own client libraries treat as final. Those libraries use the
+            // protocol's extensions, and get the frame for a move instead.
+            if should_reconnect && frame.is_final() && session.profile.is_extended() {
+                session.close_frame(&CloseCause::Moved.frame())
+            } else {
+                session.close_frame(frame)
+            }
+        })
+    }
+
+    /// Drops the messages that the socket has not taken, or keeps them if the client may resume.
+    pub(super) fn end_output(&mut self, now: Instant) {
+        if self.machine.may_resume() {
+            self.suspend();
+            return;
+        }
+        let cause = self.machine.close_cause().cloned();
+        self.report_discarded(cause.as_ref());
+        self.handle.with(|session, out| session.end_output(now, out));
     }
 
     /// Stops accepting messages for the client. Those accepted before are still sent.

@@ -39,8 +39,8 @@ pub(super) fn begin(parts: &mut HandshakeParts, info: &ConnectionInfo) -> TraceS
     span
 }
 
-/// Records that the connection is open. `status` is 101, or 200 for server-sent events.
-pub(super) fn end_opened(span: &mut TraceSpan, status: u16) {
+/// Ends the span of an open connection. `status` is 101, or 200 for server-sent events.
+pub(super) fn end_opened(mut span: TraceSpan, status: u16) {
     let Some(span) = span.recording() else { return };
     span.set("http.response.status_code", i64::from(status));
     span.succeed();

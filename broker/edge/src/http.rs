@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::permits::Permits;
 use crate::request::{self, CallHead, EdgeRequest, HandshakeHead, HeadError, Headers};
-use crate::response::{HttpResponse, reject};
+use crate::response::{HttpResponse, count_rejection, reject};
 use crate::{Edge, Peer, invalid_handshake, js_library, lingering_close};
 
 /// The client that sent a request, as reported by trusted proxies.
@@ -121,7 +121,7 @@ where
                     Some(reason) => {
                         reject(edge, stream, reason, edge.admission.limit_response(reason)).await;
                     }
-                    None => edge.engine.metrics().edge.refused.at(Refused::TimedOut).increment(1),
+                    None => count_rejection(&edge.engine, Refused::TimedOut, None),
                 }
                 return None;
             }
@@ -133,12 +133,9 @@ where
     }
 }
 
-/// Whether the request's address belongs to a stage (an instance of an API) with server-sent
-/// events.
-///
-/// A *plain client* connects to a stage's own URL, and not to a hub of Web PubSub. Its address is
-/// *ambiguous* if it names no API, and several APIs have a stage of that name. It is then enough
-/// that one of them has events. The handshake later rejects the address, and says why.
+/// Whether the request's address belongs to a stage with server-sent events. If it names no API,
+/// and several APIs have a stage of that name, it is enough that one of them has events. The
+/// handshake later rejects the address, and says why.
 fn has_event_stage(edge: &Edge, head: &HandshakeHead) -> bool {
     let is_sse = true;
     edge.engine.stages().for_plain_client(&head.host, &head.path, is_sse).is_some()

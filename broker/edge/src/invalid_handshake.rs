@@ -1,5 +1,5 @@
-//! Counts a request that is meant as a WebSocket handshake, but is invalid, for the *stage* (an
-//! instance of an API, such as `chat/prod`) that it names.
+//! Counts a request that is meant as a WebSocket handshake, but is invalid, for the stage that it
+//! names.
 //!
 //! A misconfigured proxy or a token that is too long makes the handshakes of all clients invalid,
 //! and operators must see that. Requests without any header of a handshake are not counted, because
@@ -10,6 +10,7 @@
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_api_gateway::outcome::handshake::HandshakeEnd;
 use posthorn_authorization::hubs;
+use posthorn_engine::entry_points::StageAddress;
 use posthorn_stages::wrong_address::WrongAddress;
 use posthorn_telemetry::Newcomer;
 
@@ -39,9 +40,8 @@ pub(super) fn record(edge: &Edge, peer: Peer, bytes: &[u8], error: HeadError) {
 
     let host = head.header("host").unwrap_or_default().to_ascii_lowercase();
     let hub = hubs::parse_hub_name(head.path, head.query);
-    let is_sse = false;
-    let Some(stage) = edge.engine.handshakes.find_stage(&host, head.path, hub.as_deref(), is_sse)
-    else {
+    let address = StageAddress { hub: hub.as_deref(), ..StageAddress::plain(&host, head.path) };
+    let Some(stage) = edge.engine.handshakes.find_stage(address) else {
         // The node may have stopped reading before `Host`, which selects a custom domain's stage.
         if error == HeadError::UrlTooLong {
             let stages = edge.engine.stages();
@@ -51,7 +51,7 @@ pub(super) fn record(edge: &Edge, peer: Peer, bytes: &[u8], error: HeadError) {
     };
 
     let client = Newcomer { ip: origin.ip, user_agent: head.header("user-agent") };
-    if edge.engine.handshakes.check_address(&stage, origin.ip).is_err() {
+    if edge.engine.handshakes.bans.check_address(&stage, origin.ip).is_err() {
         stage.metrics.on_early_rejection(client, HandshakeEnd::Banned);
         return;
     }

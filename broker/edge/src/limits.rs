@@ -1,5 +1,4 @@
-//! The limits of one kind of client: plain WebSocket clients, clients of hubs (which speak Web
-//! PubSub's protocols), or clients of server-sent events. All connections of a kind share them.
+//! The limits of open connections. All connections of one kind of client share them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +10,12 @@ use posthorn_types::message::websocket::MessageVolume;
 
 use crate::transport::websocket::ClientLimits;
 
+pub(super) struct LimitsByKind {
+    pub(super) plain: ClientKindLimits,
+    pub(super) hub: ClientKindLimits,
+    pub(super) event_stream: ClientKindLimits,
+}
+
 /// The limits of one kind of client.
 pub(super) struct ClientKindLimits {
     /// The timeouts and limits of the connection's state machine.
@@ -21,8 +26,18 @@ pub(super) struct ClientKindLimits {
     lifetime_jitter_percent: u8,
 }
 
+impl LimitsByKind {
+    pub(super) fn new(settings: &EdgeSettings) -> LimitsByKind {
+        LimitsByKind {
+            plain: ClientKindLimits::new(settings),
+            hub: ClientKindLimits::new(&settings.for_hubs()),
+            event_stream: ClientKindLimits::new(&settings.for_events()),
+        }
+    }
+}
+
 impl ClientKindLimits {
-    pub(super) fn new(settings: &EdgeSettings) -> ClientKindLimits {
+    fn new(settings: &EdgeSettings) -> ClientKindLimits {
         ClientKindLimits {
             connection: Arc::new(Limits {
                 idle_max: settings.idle_timeout_s.0.map(|idle| idle.0),

@@ -1,6 +1,6 @@
 //! The permits of a client's socket. A *permit* is a guard that counts the socket towards a limit
 //! until it is dropped. There are three limits: the node's sockets, its handshakes in progress, and
-//! the connections of one *stage* (an instance of an API).
+//! the connections of one stage.
 //!
 //! A socket beyond the limits gets only an *overflow permit*, with which it can send its request:
 //! see `admission`.

@@ -12,6 +12,7 @@
 use httparse::{EMPTY_HEADER, Status};
 use posthorn_api::is_for_api;
 use posthorn_api_gateway::address::is_host;
+use posthorn_config::node::EdgeSettings;
 use posthorn_connection::compression::DeflateParameters;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tungstenite::Error;
@@ -101,6 +102,11 @@ impl HandshakeHead {
         let found = self.headers.iter().find(|(other, _)| other.eq_ignore_ascii_case(name));
         found.map(|(_, value)| value.trim())
     }
+
+    pub(super) fn user_agent(&self) -> Option<&str> {
+        let found = self.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("user-agent"));
+        found.map(|(_, value)| value.as_str())
+    }
 }
 
 /// The size limits for the head of a request.
@@ -112,8 +118,15 @@ pub(super) struct HeadLimits {
 }
 
 impl HeadLimits {
-    /// Returns the limit for the URL of the request that begins with `bytes`. The URLs of *hubs*
-    /// (endpoints for Web PubSub's protocols) have their own limit.
+    pub(super) fn new(settings: &EdgeSettings) -> HeadLimits {
+        HeadLimits {
+            header_bytes_max: settings.header_bytes_max as usize,
+            url_bytes_max: settings.url_bytes_max as usize,
+            hub_url_bytes_max: settings.for_hubs().url_bytes_max as usize,
+        }
+    }
+
+    /// Returns the limit for the URL of the request that begins with `bytes`.
     fn url_bytes_max(self, bytes: &[u8]) -> usize {
         let url = bytes.splitn(2, |byte| *byte == b' ').nth(1).unwrap_or_default();
         let is_of_hub = url.starts_with(b"/client/") || url.starts_with(b"/api/hubs/");

@@ -5,9 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use posthorn_authorization::refusal::{ACCESS_DENIED, ClientRejection, RejectedHandshake};
 use posthorn_engine::backends::connect_answer::ConnectResponse;
-use posthorn_telemetry::Refused;
+use posthorn_engine::entry_points::Engine;
+use posthorn_telemetry::{Label as _, Refused};
 use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::ConnectionId;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tracing::debug;
 
 use crate::{Edge, lingering_close};
 
@@ -25,6 +28,11 @@ impl HttpResponse {
     /// Returns a response with the JSON body `{"message": ...}`.
     pub(super) fn message(status: u16, message: &str) -> HttpResponse {
         HttpResponse::json(status, &serde_json::json!({ "message": message }))
+    }
+
+    /// Returns "Service Unavailable", which asks the client to try again after a second.
+    pub(super) fn retry(status: u16) -> HttpResponse {
+        HttpResponse::message(status, "Service Unavailable").with_header("Retry-After", "1")
     }
 
     pub(super) fn empty(status: u16) -> HttpResponse {
@@ -126,6 +134,12 @@ pub(super) async fn reject<S>(edge: &Edge, stream: &mut S, reason: Refused, resp
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    edge.engine.metrics().edge.refused.at(reason).increment(1);
+    count_rejection(&edge.engine, reason, None);
     response.send(stream).await;
+}
+
+/// Counts and logs a rejection. `connection` is `None` for a client that has no ID yet.
+pub(super) fn count_rejection(engine: &Engine, reason: Refused, connection: Option<ConnectionId>) {
+    engine.metrics().edge.refused.at(reason).increment(1);
+    debug!(connection = connection.map(display), reason = reason.name(), "rejected a client");
 }

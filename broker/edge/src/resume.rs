@@ -4,8 +4,7 @@
 //! The client proves with a token that the connection is its own. If this node owns the connection,
 //! the task that has it *releases* it to the new socket. If another node is the owner, this node
 //! *relays* the client's bytes, and the owner responds to the handshake ([`accept_relayed`]). If
-//! the owner does not respond, the connection's *standby* (the node that keeps a copy of it) takes
-//! it over and responds.
+//! the owner does not respond, the connection's standby takes it over and responds.
 //!
 //! A client that cannot resume is rejected in one of two ways:
 //!
@@ -21,6 +20,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_auth::scope::Scope;
+use posthorn_base::probed::probed;
+use posthorn_connection::Connection;
 use posthorn_engine::delivery::{ConnectionHandle, await_callback};
 use posthorn_engine::entry_points::returning::Whereabouts;
 use posthorn_engine::sessions::recovery::ReleasedConnection;
@@ -31,21 +32,23 @@ use posthorn_telemetry::Refused;
 use posthorn_types::close::CloseFrame;
 use posthorn_types::ids::NodeRun;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tracing::info;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::{Instrument as _, info};
 
 use crate::guard::ConnectionGuard;
+use crate::handshake::ClientSocket;
 use crate::permits::Permits;
-use crate::relay::Relay;
+use crate::relay::{self, Relay};
 use crate::request::switching_protocols;
-use crate::response::{HttpResponse, reject};
+use crate::response::{HttpResponse, count_rejection};
 use crate::resuming_client::ResumingClient;
 use crate::task::ConnectionTask;
 use crate::transport::compression::Compression;
-use crate::transport::events::EventStream;
 use crate::transport::tcp::OverTcp;
 use crate::transport::websocket::WebSocket;
 use crate::transport::{Output, Transport as _};
-use crate::{Edge, crowded};
+use crate::{Edge, crowded, suspension};
 
 /// Maximum time to find a connection that is moving.
 const SEARCH_MAX: Duration = Duration::from_secs(5);
@@ -63,16 +66,6 @@ const PROLONGATION: Duration = Duration::from_secs(1);
 pub(super) const REJECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for a peer to send the header of a relayed client.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The result of a successful handshake, for a new connection or a resumed one.
-pub(super) enum EstablishedClient<S> {
-    /// A WebSocket connection that this node owns.
-    Local(Box<(ConnectionTask<WebSocket<S>>, Permits)>),
-    /// A new connection with server-sent events, which this node owns.
-    Events(Box<(ConnectionTask<EventStream<S>>, Permits)>),
-    /// A resumed connection that another node owns.
-    Relayed(Box<Relay<S>>),
-}
 
 /// Why a connection of this node cannot continue with another socket.
 enum ReleaseError {
@@ -102,31 +95,19 @@ struct RelayResponse {
     first_bytes: Vec<u8>,
 }
 
-/// The socket of a client whose request was read.
-pub(super) struct ClientSocket<S> {
-    pub(super) permits: Permits,
-    pub(super) stream: S,
-    /// The bytes that the client sent after its request.
-    pub(super) early_bytes: Vec<u8>,
-}
-
 /// Finds the connection that an authorized client asks to resume, and continues it on the client's
-/// socket. Returns `None` if the client was rejected.
+/// socket in a new task.
 pub(super) async fn resume<S>(
-    edge: &Edge,
+    edge: &Arc<Edge>,
     ClientSocket { mut stream, early_bytes: early, mut permits }: ClientSocket<S>,
     mut client: ResumingClient,
     scope: Scope,
-) -> Option<EstablishedClient<S>>
-where
+    tasks: &TaskTracker,
+) where
     S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
 {
     if edge.engine.is_leaving() {
-        client.on_rejected(&edge.engine);
-        let response =
-            HttpResponse::message(503, "Service Unavailable").with_header("Retry-After", "1");
-        reject(edge, &mut stream, Refused::Draining, response).await;
-        return None;
+        return reject_temporarily(edge, &mut stream, &client, Refused::Draining).await;
     }
 
     client.is_crowded = edge.balancer.as_ref().is_some_and(|balancer| balancer.is_crowded());
@@ -152,8 +133,8 @@ where
             Whereabouts::Here(handle) => match release(edge, &client, &handle).await {
                 Ok(released) => {
                     let socket = ClientSocket { permits, stream, early_bytes: early };
-                    let attached = attach(edge, socket, &client, handle, released);
-                    return Some(EstablishedClient::Local(Box::new(attached.await)));
+                    let (task, permits) = attach(edge, socket, &client, handle, released).await;
+                    return task.spawn(permits, tasks);
                 }
                 Err(ReleaseError::Over) => break ResumeFailure::Permanent,
                 Err(ReleaseError::Busy) => break ResumeFailure::Temporary,
@@ -171,7 +152,7 @@ where
                     permits.handshake = None;
                     let relay =
                         Relay { client, socket: stream, owner, first_bytes: first, permits };
-                    return Some(EstablishedClient::Relayed(Box::new(relay)));
+                    return spawn_relay(edge.clone(), Box::new(relay), tasks.clone());
                 }
             }
             Whereabouts::Gone => break ResumeFailure::Permanent,
@@ -187,10 +168,58 @@ where
     drop(waiting);
     match failure {
         ResumeFailure::Permanent => reject_permanently(edge, stream, &client).await,
-        ResumeFailure::Temporary => reject_temporarily(edge, &mut stream, &client).await,
-        ResumeFailure::Deferred => crowded::defer(edge, &mut stream).await,
+        ResumeFailure::Temporary => {
+            reject_temporarily(edge, &mut stream, &client, Refused::NotReady).await;
+        }
+        ResumeFailure::Deferred => {
+            let response = crowded::crowded_response(edge);
+            count_rejection(&edge.engine, Refused::Balance, Some(client.connection));
+            response.send(&mut stream).await;
+        }
     }
-    None
+}
+
+fn spawn_relay<S>(edge: Arc<Edge>, relay: Box<Relay<S>>, tasks: TaskTracker)
+where
+    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
+{
+    tasks.clone().spawn(probed(async move {
+        // If the connection moves to this node, it continues on the same socket.
+        if let Some((task, permits)) = relay.run(&edge).await {
+            task.spawn(permits, &tasks);
+        }
+    }));
+}
+
+/// Starts the tasks for clients that other nodes relay, and for connections that this node has
+/// taken over. Those connections have no socket yet, so they begin as suspended.
+pub(super) async fn accept_from_nodes(
+    edge: Arc<Edge>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+) {
+    loop {
+        tokio::select! {
+            Some(stream) = edge.engine.returning.relayed() => {
+                let edge = edge.clone();
+                let tracker = tasks.clone();
+                tasks.spawn(probed(async move {
+                    if let Some((task, permits)) = accept_relayed(&edge, stream).await {
+                        let span = task.span();
+                        tracker.spawn(probed(relay::owner::serve(task, permits)).instrument(span));
+                    }
+                }));
+            }
+            Some((handle, stage_permit)) = edge.engine.clients.taken_over() => {
+                let limits = edge.limits.hub.connection.clone();
+                let lifetime_max = edge.limits.hub.random_lifetime();
+                let machine = Connection::taken_over(Instant::now(), limits, lifetime_max);
+                let guard = ConnectionGuard::resumed(machine, edge.engine.clone(), handle);
+                tasks.spawn(probed(suspension::wait(guard, stage_permit)));
+            }
+            () = stop.cancelled() => return,
+        }
+    }
 }
 
 /// Checks that the client may resume a local connection, and asks the connection's task to release
@@ -290,13 +319,13 @@ where
     if relay.is_some() {
         compression.make_movable();
     }
-    let socket = WebSocket::new(stream, early, edge.hub_limits.socket.clone(), compression);
+    let socket = WebSocket::new(stream, early, edge.limits.hub.socket.clone(), compression);
     (ConnectionTask::new(guard, socket), permits)
 }
 
 /// Continues a local connection for a client that another node relays. If the connection is no
 /// longer local, the stream ends without a response, and the other node looks for it again.
-pub(super) async fn accept_relayed(
+async fn accept_relayed(
     edge: &Edge,
     mut stream: PeerStream,
 ) -> Option<(ConnectionTask<WebSocket<PeerStream>>, Permits)> {
@@ -306,8 +335,8 @@ pub(super) async fn accept_relayed(
         edge.engine.returning.take_over(client.connection, &client.token).await;
     }
 
-    // The relaying node has already checked that the client may access this connection's hub (its
-    // endpoint), so the scope need not restrict the search.
+    // The relaying node has already checked that the client may access this connection's hub, so
+    // the scope need not restrict the search.
     let trusts_replica = true;
     match edge.engine.returning.find(client.connection, &Scope::everyone(), trusts_replica).await {
         Whereabouts::Here(handle) if crowded::should_defer(edge, &client, &handle) => {
@@ -321,7 +350,9 @@ pub(super) async fn accept_relayed(
                 return Some(attached.await);
             }
             Err(ReleaseError::Over) => reject_permanently(edge, stream, &client).await,
-            Err(ReleaseError::Busy) => reject_temporarily(edge, &mut stream, &client).await,
+            Err(ReleaseError::Busy) => {
+                reject_temporarily(edge, &mut stream, &client, Refused::NotReady).await;
+            }
             Err(ReleaseError::Moved) => (),
         },
         Whereabouts::Gone => reject_permanently(edge, stream, &client).await,
@@ -428,11 +459,11 @@ async fn reject_temporarily<S: AsyncRead + AsyncWrite + Unpin>(
     edge: &Edge,
     stream: &mut S,
     client: &ResumingClient,
+    reason: Refused,
 ) {
     client.on_rejected(&edge.engine);
-    let response =
-        HttpResponse::message(503, "Service Unavailable").with_header("Retry-After", "1");
-    reject(edge, stream, Refused::NotReady, response).await;
+    count_rejection(&edge.engine, reason, client.known_connection());
+    HttpResponse::retry(503).send(stream).await;
 }
 
 /// Notifies a client that its connection has ended, with a 101 and a Close frame. The client then
@@ -449,10 +480,10 @@ where
     };
     let Ok(close) = final_close else {
         // This node does not know yet whether a backend has closed the connection.
-        reject_temporarily(edge, &mut stream, client).await;
+        reject_temporarily(edge, &mut stream, client, Refused::NotReady).await;
         return;
     };
-    edge.engine.metrics().edge.refused.at(Refused::NotRecoverable).increment(1);
+    count_rejection(&edge.engine, Refused::NotRecoverable, client.known_connection());
     let subprotocol = Some(&*client.subprotocol).filter(|name| !name.is_empty());
     let response = switching_protocols(&client.key, subprotocol, None);
     // After a close by a backend, a notice tells the client if it has missed messages.
@@ -466,7 +497,7 @@ where
 
     let send_rejection = async {
         stream.write_all(response.as_bytes()).await.ok()?;
-        let limits = edge.hub_limits.socket.clone();
+        let limits = edge.limits.hub.socket.clone();
         let mut socket = WebSocket::new(stream, Vec::new(), limits, Compression::None);
         if let Some(notice) = &notice {
             socket.queue(Output::Message(notice, None));

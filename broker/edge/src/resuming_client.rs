@@ -1,5 +1,5 @@
-//! A client that has lost its socket, and asks to *resume* its connection to a *hub* (an endpoint
-//! for Web PubSub's protocols). The engine and the log call it a *returning* client.
+//! A client that has lost its socket, and asks to resume its connection to a hub. The engine and
+//! the log call it a *returning* client.
 //!
 //! The node that the client reaches checks it with [`ResumingClient::authorize`]. If another node
 //! owns the connection, the first node *relays* the client's bytes to that owner. It first sends a
@@ -15,7 +15,7 @@ use posthorn_api_gateway::failures::FailureReason;
 use posthorn_auth::scope::Scope;
 use posthorn_authorization::hubs::{self, ReconnectionSignature};
 use posthorn_authorization::refusal::ClientRejection;
-use posthorn_engine::entry_points::Engine;
+use posthorn_engine::entry_points::{Engine, StageAddress};
 use posthorn_fabric::PeerStream;
 use posthorn_proto::cluster::v1::ClientHeader;
 use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
@@ -24,7 +24,7 @@ use prost::Message as _;
 use tokio::io::AsyncReadExt as _;
 use tracing::info;
 
-use crate::request::{HandshakeHead, HandshakeKind};
+use crate::request::HandshakeHead;
 
 /// The size limit of the header that precedes a relayed client's bytes.
 const HEADER_BYTES_MAX: usize = 1024;
@@ -63,8 +63,7 @@ pub(super) enum ResumeRejection {
 impl ResumingClient {
     /// Whether a request to a hub asks to resume a connection.
     pub(super) fn is_request(head: &HandshakeHead) -> bool {
-        head.kind == HandshakeKind::WebSocket
-            && head.query.as_deref().and_then(hubs::parse_resume_request).is_some()
+        head.query.as_deref().and_then(hubs::parse_resume_request).is_some()
     }
 
     /// Reads the client's WebSocket headers. Its connection and its token are not known before
@@ -76,9 +75,8 @@ impl ResumingClient {
         } else {
             String::new()
         };
-        let placeholder_id = ConnectionId::from_random([0; ConnectionId::BYTES]);
         ResumingClient {
-            connection: placeholder_id,
+            connection: placeholder_id(),
             token: String::new(),
             signature: ReconnectionSignature::Unverified,
             key: head.key.clone(),
@@ -90,8 +88,7 @@ impl ResumingClient {
     }
 
     /// Checks the client's origin, address and token, and stores its connection ID and token.
-    /// Returns the scope in which its connection must be: the *stage* (instance of an API) that has
-    /// the hub.
+    /// Returns the scope in which its connection must be: the stage that has the hub.
     pub(super) fn authorize(
         &mut self,
         engine: &Engine,
@@ -107,9 +104,7 @@ impl ResumingClient {
             let target = id.and_then(|id| engine.calls.stage_of(id));
             let is_stage_missing =
                 target.is_some_and(|target| stages.named(&target.api, &target.stage).is_none());
-            // A hub is found without a host or a path.
-            let (host, path) = ("", "");
-            if is_stage_missing || engine.handshakes.may_lack_stage(host, path, Some(hub)) {
+            if is_stage_missing || engine.handshakes.may_lack_stage(StageAddress::of_hub(hub)) {
                 return Err(ResumeRejection::ApiMissing);
             }
         }
@@ -120,7 +115,7 @@ impl ResumingClient {
             hubs::parse_resume_request(&parts.query).ok_or(ResumeRejection::Permanent)?;
         let connection = id.parse().map_err(|_| ResumeRejection::Permanent)?;
 
-        if let Err(rejection) = engine.handshakes.check_address(stage, address) {
+        if let Err(rejection) = engine.handshakes.bans.check_address(stage, address) {
             let details = rejection.reason.as_deref().unwrap_or_default();
             stage.on_failure(Some("$connect"), FailureReason::Banned, details);
             // The address is banned. If a backend has also closed the connection, reject the client
@@ -134,8 +129,8 @@ impl ResumingClient {
             });
         }
 
-        // A *cell* is one of several linked clusters. The token of another cell's connection may be
-        // signed with that cluster's ID, so it would look forged.
+        // The token of another cell's connection may be signed with that cluster's ID, so it would
+        // look forged.
         if let Some(remote) = engine.cells.remote(connection) {
             info!(%connection, cell = %remote.cell(), "rejected a returning client of another cell");
             return Err(ResumeRejection::Permanent);
@@ -173,6 +168,11 @@ impl ResumingClient {
             keys.accept_recovery(&stage.identity, hub, connection, &token, engine.cluster_id());
         self.connection = connection;
         self.signature = accepted.unwrap_or(ReconnectionSignature::Unverified);
+    }
+
+    /// The connection that the client asks for. `None` until the client is identified.
+    pub(super) fn known_connection(&self) -> Option<ConnectionId> {
+        Some(self.connection).filter(|id| *id != placeholder_id())
     }
 
     /// Call this if this node cannot serve the client now. It restarts the time for which the
@@ -237,4 +237,8 @@ impl ResumingClient {
         };
         Some((client, header.take_over))
     }
+}
+
+fn placeholder_id() -> ConnectionId {
+    ConnectionId::from_random([0; ConnectionId::BYTES])
 }

@@ -13,8 +13,7 @@
 //!
 //! When the connection closes, the task first writes the messages that were already accepted for
 //! the client, and then the Close frame. Output and input end separately, so that the client's last
-//! messages are still read. A *reliable* client may instead reconnect and *resume* the connection.
-//! Its session is then *suspended*, and keeps the messages for the next socket.
+//! messages are still read.
 //!
 //! The calls of `tails.show` report frames to operators who follow the connection live.
 
@@ -24,17 +23,22 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use posthorn_base::clock::epoch_ms_coarse;
+use posthorn_base::probed::probed;
 use posthorn_connection::Action;
 use posthorn_connection::frames::IncomingFrame;
 use posthorn_engine::sessions::tail::{MessagePreview, TailEventKind};
 use posthorn_session::{Session, TaskWork};
 use posthorn_types::close::{CloseCause, CloseFrame};
 use posthorn_types::message::websocket::{Message, Splice};
+use posthorn_types::probe::Probe;
 use posthorn_types::queues::outbox::OutboxPosition;
 use tokio::time::Sleep;
-use tracing::{Span, debug_span};
+use tokio_util::task::TaskTracker;
+use tracing::{Instrument as _, Span, debug_span};
 
 use crate::guard::ConnectionGuard;
+use crate::permits::Permits;
+use crate::suspension;
 use crate::transport::{Input, Output, Transport, tcp};
 
 /// The maximum size of the messages that are written to the socket before other events are handled,
@@ -88,7 +92,7 @@ struct ControlFrameRate {
 }
 
 impl<T: Transport> ConnectionTask<T> {
-    /// Starts the task after the handshake's response was written.
+    /// Creates the task after the handshake's response was written.
     pub(super) fn new(guard: ConnectionGuard, socket: T) -> ConnectionTask<T> {
         ConnectionTask {
             guard,
@@ -104,15 +108,26 @@ impl<T: Transport> ConnectionTask<T> {
         }
     }
 
+    /// Runs the connection in a new task, which frees the memory that the handshake needed.
+    pub(super) fn spawn(self, permits: Permits, tasks: &TaskTracker) {
+        let span = self.span();
+        let future = serve_connection(self, permits, tasks.clone());
+        // Even a disabled span would make the future of every connection larger.
+        if span.is_disabled() {
+            tasks.spawn(future);
+        } else {
+            tasks.spawn(future.instrument(span));
+        }
+    }
+
     /// A span with the connection's ID, for the task's log lines. Enabled at the level DEBUG.
     pub(super) fn span(&self) -> Span {
         let info = &self.guard.handle.info;
         debug_span!("connection", api = %info.endpoint.api_id, connection = %info.connection)
     }
 
-    /// Handles events until the connection has lost its socket. Returns whether the client may
-    /// resume the connection on another socket. If not, the caller must call
-    /// [`ConnectionTask::finish`].
+    /// Handles events until the connection has lost its socket. Returns whether the connection
+    /// outlives it. If not, the caller must call [`ConnectionTask::finish`].
     pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         self.guard.handle.attachment.waker.register(cx);
         let mut now = Instant::now();
@@ -172,32 +187,6 @@ impl<T: Transport> ConnectionTask<T> {
         }
         self.was_active = true;
         self.guard.handle.on_active(epoch_ms_coarse());
-    }
-
-    /// Closes the socket, and returns the connection's guard.
-    pub(super) fn into_guard(self) -> ConnectionGuard {
-        self.guard
-    }
-
-    pub(super) fn guard(&self) -> &ConnectionGuard {
-        &self.guard
-    }
-
-    /// Returns the socket if the connection could move to another node now. `None` while the
-    /// connection is closing, or while the task has paused reading.
-    pub(super) fn movable_socket(&self) -> Option<&T> {
-        if self.guard.machine.is_movable() && !self.is_behind_input {
-            Some(&self.socket)
-        } else {
-            None
-        }
-    }
-
-    /// Ends the connection at this node because it has moved, and returns the socket, with which
-    /// the new owner continues.
-    pub(super) fn into_socket(mut self) -> T {
-        self.guard.machine.on_ended(Instant::now(), CloseCause::Moved);
-        self.socket
     }
 
     /// Waits for the next event and handles it. In the order of priority, it dispatches a message
@@ -288,8 +277,8 @@ impl<T: Transport> ConnectionTask<T> {
             }
             // A planned close waits until all input is read. That is not certain in the middle of a
             // message, or once tokio's budget for the task is used up: then even a socket with more
-            // input is pending. The close also waits for the responses to a reliable client, which
-            // may otherwise repeat its requests.
+            // input is pending. The close also waits for the responses that the session owes,
+            // because the client may otherwise repeat its requests.
             if self.guard.machine.has_planned_close()
                 && self.socket.input_due().is_none()
                 && tokio::task::coop::has_budget_remaining()
@@ -505,12 +494,7 @@ impl<T: Transport> ConnectionTask<T> {
         match action {
             Action::Ping => self.ping(self.guard.handle.read(Session::pending_ping)),
             Action::SendClose(frame) => {
-                // Keep further messages for a client that may resume. Otherwise accept no more.
-                if self.guard.machine.may_resume() {
-                    self.guard.suspend_for_close();
-                } else {
-                    self.guard.shut();
-                }
+                self.guard.begin_close();
                 self.close_frame = Some(frame);
             }
             Action::EndOutput => self.end_output(),
@@ -526,7 +510,7 @@ impl<T: Transport> ConnectionTask<T> {
         }
     }
 
-    /// Stops writing to the socket. If the client may resume, its session is suspended.
+    /// Stops writing to the socket.
     fn end_output(&mut self) {
         if self.has_output_ended {
             return;
@@ -536,14 +520,7 @@ impl<T: Transport> ConnectionTask<T> {
         self.has_output_ended = true;
         self.socket.end_output();
         self.close_frame = None;
-
-        if self.guard.machine.may_resume() {
-            self.guard.suspend();
-        } else {
-            let cause = self.guard.machine.close_cause().cloned();
-            self.guard.report_discarded(cause.as_ref());
-            self.guard.handle.with(|session, out| session.end_output(now, out));
-        }
+        self.guard.end_output(now);
         // A faulty client's input is no longer read, and now it cannot get a Close frame either.
         if self.is_faulty {
             self.end_input(now, CloseCause::Lost);
@@ -573,21 +550,7 @@ impl<T: Transport> ConnectionTask<T> {
     /// Returns the Close frame that is to be sent now. `None` if no close has begun, or if accepted
     /// messages must be sent first.
     fn due_close_frame(&self) -> Option<Arc<CloseFrame>> {
-        let frame = self.close_frame.as_ref()?;
-        let should_reconnect = matches!(
-            self.guard.machine.close_cause(),
-            Some(CloseCause::Drained(_) | CloseCause::Shed(_))
-        );
-        self.guard.handle.read(|session| {
-            // The client should reconnect to another node, but the operator has configured a close
-            // code that Posthorn's own client libraries treat as final. Those libraries use the
-            // protocol's extensions, and get the frame for a move instead.
-            if should_reconnect && frame.is_final() && session.profile.is_extended() {
-                session.close_frame(&CloseCause::Moved.frame())
-            } else {
-                session.close_frame(frame)
-            }
-        })
+        self.guard.due_close_frame(self.close_frame.as_ref()?)
     }
 
     fn send_close_frame(&mut self, frame: &CloseFrame) {
@@ -602,6 +565,63 @@ impl<T: Transport> ConnectionTask<T> {
         self.guard.end_locally();
         // A client that does not read in time misses the Close frame.
         let _ = tokio::time::timeout(LINGER_MAX, self.socket.finish()).await;
+    }
+}
+
+/// Serves a connection until its socket ends. If the client may resume, the connection then waits
+/// for it in another task.
+///
+/// Every idle connection stores this future. So its rare parts are boxed, and it is not an
+/// `async fn`, because those store their arguments twice.
+fn serve_connection<T: Transport>(
+    mut task: ConnectionTask<T>,
+    permits: Permits,
+    tasks: TaskTracker,
+) -> impl Future<Output = ()> + Send {
+    let Permits { socket, stage, handshake: _, exceeded: _ } = permits;
+    async move {
+        let may_resume = std::future::poll_fn(|cx| {
+            // Unlike `probed`, this measures a poll without making the future larger.
+            let _probe = Probe::poll();
+            task.poll_end(cx)
+        })
+        .await;
+        if may_resume {
+            tasks.spawn(probed(suspension::wait(task.into_guard(), stage)));
+        } else {
+            Box::pin(task.finish()).await;
+            drop((task, stage));
+        }
+        drop(socket);
+    }
+}
+
+/// The methods for a connection that outlives its task: it is suspended, or it moves.
+impl<T: Transport> ConnectionTask<T> {
+    /// Closes the socket, and returns the connection's guard.
+    pub(super) fn into_guard(self) -> ConnectionGuard {
+        self.guard
+    }
+
+    pub(super) fn guard(&self) -> &ConnectionGuard {
+        &self.guard
+    }
+
+    /// Returns the socket if the connection could move to another node now. `None` while the
+    /// connection is closing, or while the task has paused reading.
+    pub(super) fn movable_socket(&self) -> Option<&T> {
+        if self.guard.machine.is_movable() && !self.is_behind_input {
+            Some(&self.socket)
+        } else {
+            None
+        }
+    }
+
+    /// Ends the connection at this node because it has moved, and returns the socket, with which
+    /// the new owner continues.
+    pub(super) fn into_socket(mut self) -> T {
+        self.guard.machine.on_ended(Instant::now(), CloseCause::Moved);
+        self.socket
     }
 }
 
@@ -631,11 +651,8 @@ impl ControlFrameRate {
 mod tests {
     use posthorn_engine::delivery::ConnectionHandle;
     use tokio::net::TcpStream;
-    use tokio_util::task::TaskTracker;
 
     use super::*;
-    use crate::permits::Permits;
-    use crate::serve_connection;
     use crate::transport::websocket::WebSocket;
 
     /// Each value is the most that fits into a size class of the allocator, together with what

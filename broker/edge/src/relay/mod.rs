@@ -156,7 +156,7 @@ impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Relay<S> {
         let socket = WebSocket::new(
             socket,
             state.unread.into(),
-            edge.hub_limits.socket.clone(),
+            edge.limits.hub.socket.clone(),
             compression,
         );
         Some((ConnectionTask::new(guard, socket), permits))

@@ -1,8 +1,5 @@
 //! Calls the `$connect` route for a new client, and turns the result into the outcome of its
-//! handshake.
-//!
-//! The call waits while this node is *paused*: its *lease*, the time for which it may work without
-//! hearing from the cluster's leader, has expired. See [`OwnerCheck`].
+//! handshake. The call waits while this node has no lease: see [`OwnerCheck`].
 
 use std::sync::Arc;
 
@@ -28,8 +25,7 @@ use crate::backends::inbound::{Inbound, log_failure};
 use crate::delivery::ConnectionHandle;
 
 impl Inbound {
-    /// Calls `$connect`. If the *stage* (one instance of an API, such as `chat/prod`) has no such
-    /// route, the client is accepted.
+    /// Calls `$connect`. If the stage has no such route, the client is accepted.
     pub fn connect(
         &self,
         stage: Arc<Stage>,
@@ -108,9 +104,8 @@ fn connect_outcome(
     };
     let end = CallEnd::new(report.reach, Ok(response.status));
 
-    // A client of a *hub* (an endpoint for Web PubSub's client libraries) has a protocol state if
-    // it has one of the hub's subprotocols, or sends all its messages to a group. A redirect is not
-    // passed on to such a client, because its `Location` is an address of the backend.
+    // A redirect's `Location` is an address of the backend. It is not passed on to a hub's client
+    // that has a subprotocol, or sends to a group.
     let is_hub_client = handle.attachment.protocol_state.get().is_some();
     if (300..400).contains(&response.status) && is_hub_client {
         return failed(end, 502);

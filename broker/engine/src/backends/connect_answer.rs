@@ -12,9 +12,6 @@
 //! | `Posthorn-History-After` | positions between commas, after which the histories of its user and groups begin |
 //! | `Posthorn-History-Last` | the number of earlier messages from the other histories |
 //!
-//! A *hub* is an endpoint for client libraries that speak Web PubSub's protocols. A *history* keeps
-//! the recent messages of a group or a user, and a *position* is a message's place in it.
-//!
 //! With a `*` after its name, a header for the user, groups, tags or roles has percent-encoded
 //! values in the form of RFC 8187, between commas. The code calls these values *exact*.
 

@@ -23,12 +23,11 @@ use crate::backends::facts::ClientFacts;
 /// The arguments of one attempt to call `$disconnect`.
 pub(super) struct DisconnectCall<'a> {
     pub(super) info: &'a ConnectionInfo,
-    /// The sender and the number of the event: this node's *run* (its current lifetime in the
-    /// cluster), and a sequence number within the connection.
+    /// This node's run, and the event's sequence number within the connection.
     pub(super) origin: EventOrigin,
     pub(super) cause: &'a CloseCause,
     /// The client's user, tags and state. `None` if `info` has all that is known.
-    pub(super) hub: Option<&'a ClientFacts>,
+    pub(super) facts: Option<&'a ClientFacts>,
     /// Decides whether the call is repeated. It counts the earlier timeouts of a Lambda function.
     pub(super) retries: &'a Mutex<DisconnectRetries>,
 }
@@ -41,12 +40,12 @@ impl DisconnectCall<'_> {
         gate: &Arc<dyn Gate>,
         span: TraceSpan,
     ) -> AfterDisconnect {
-        let DisconnectCall { info, origin, cause, hub, retries } = self;
+        let DisconnectCall { info, origin, cause, facts, retries } = self;
         let Some(stage) = stages.of(info) else { return without_stage(stages, info) };
         let Some(route) = stage.routes.disconnect() else { return AfterDisconnect::Done };
 
         let request = request(span.context());
-        let hub = match hub {
+        let hub = match facts {
             Some(facts) => facts.for_event(),
             None => HubFacts { user_id: info.user_id(), ..HubFacts::default() },
         };
@@ -85,9 +84,8 @@ impl DisconnectCall<'_> {
     }
 }
 
-/// Decides what happens to the `$disconnect` of a connection whose *stage* (one instance of an API,
-/// such as `chat/prod`) is missing from this node's configuration. The call is usually repeated,
-/// because a new configuration may be about to arrive.
+/// Decides what happens to the `$disconnect` of a connection whose stage this node lacks. The call
+/// is usually repeated, because a new configuration may be about to arrive.
 fn without_stage(stages: &Stages, info: &ConnectionInfo) -> AfterDisconnect {
     let api = &info.endpoint.api_id;
     let stage = &info.endpoint.stage;

@@ -1,24 +1,14 @@
 //! Calls `$disconnect` at least once for every connection that the backend may have accepted.
 //!
-//! This must also hold if the connection's node crashes. So each connection is listed in the
-//! *directory*, which all nodes share, under the *run* (one lifetime of a node in the cluster) that
-//! owns it. The connections of a dead run are *orphans*. The directory assigns each orphan to one
-//! living run, its *successor*. A node makes the calls for its own connections, and for the orphans
-//! whose successor it is.
-//!
-//! A connection may also have a *standby*: another node that keeps a copy of it, and can take it
-//! over. A connection that is taken over has not ended, so it gets no call.
-//!
 //! * The directory keeps a connection until the backend has responded to its `$disconnect`. If this
-//!   node dies first, another node makes the call.
+//!   node dies first, another node makes the call: see `orphans`.
 //! * `$disconnect` is the last event of a connection: it waits until all messages of the client
 //!   were handled. So no later message recreates state that the backend has deleted.
 //! * [`Backlog`] decides when to make each call, how many at once, and when to give up.
-//! * If this node's configuration lacks the connection's *stage* (one instance of an API, such as
-//!   `chat/prod`), the call is retried, as if the backend had not responded. A new configuration
-//!   may be about to arrive.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod orphans;
+
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -28,8 +18,7 @@ use posthorn_api_gateway::event::context::EventOrigin;
 use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::count_limit::{CountLimit, CountPermit};
 use posthorn_base::ids::random;
-use posthorn_cluster::directory::orphan_scan::{OrphanScan, OrphanScanPart};
-use posthorn_cluster::directory::{ConnectionContext, placement};
+use posthorn_cluster::directory::ConnectionContext;
 use posthorn_cluster::disconnect_backlog::{Backlog, BacklogCall, BacklogLimits};
 use posthorn_consensus::Consensus;
 use posthorn_integration::Gate;
@@ -37,7 +26,7 @@ use posthorn_stages::Stages;
 use posthorn_telemetry::{Metrics, SpanKind, TraceSpan};
 use posthorn_types::close::CloseCause;
 use posthorn_types::connection_info::{ConnectionInfo, ConnectionInfoError};
-use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::outcome::CommandOutcome;
 use posthorn_types::trace::TraceContext;
 use tokio::sync::Notify;
@@ -52,8 +41,6 @@ use crate::services::{CurrentStages, Services};
 /// Maximum number of pending calls. Each takes about 200 bytes here, and as much in every node's
 /// directory.
 const ENTRIES_MAX: usize = 1_000_000;
-/// How often to check for orphans that an earlier scan has left for later.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Queues the `$disconnect` calls that this node is responsible for, makes them, and retries them.
 pub struct DisconnectRetrier {
@@ -204,107 +191,6 @@ impl DisconnectRetrier {
         }
     }
 
-    /// Watches the directory for orphans whose successor is this node, and queues their calls.
-    /// Never returns.
-    pub async fn inherit(self: Arc<DisconnectRetrier>) {
-        // The directory's *epoch* changes when a run joins the cluster or is evicted from it.
-        let mut epoch = self.consensus.replica().watch_epoch();
-        let mut ready = self.consensus.watch_ready();
-        // The run of this node for which `queued` and `completed_epoch` are valid.
-        let mut scanned_run = None;
-        // The orphans whose calls were queued, so that a later scan does not queue them again.
-        let mut queued = BTreeSet::new();
-        // The epoch in which a scan has left no orphan for later. This run gets further orphans
-        // only in a new epoch, so it need not scan until then.
-        let mut completed_epoch = None;
-        loop {
-            let current_epoch = *epoch.borrow_and_update();
-
-            if let Some(run) = self.consensus.may_act() {
-                // A new run starts afresh. The pending calls of this node's previous run are now
-                // orphans, too.
-                if scanned_run != Some(run) {
-                    scanned_run = Some(run);
-                    queued = BTreeSet::new();
-                    completed_epoch = None;
-                }
-
-                // Scanning millions of entries would delay the other tasks of this thread.
-                let retrier = self.clone();
-                let scan = tokio::task::spawn_blocking(move || {
-                    // An orphan leaves the directory when its call is finished.
-                    let replica = retrier.consensus.replica();
-                    queued.retain(|id| replica.read(|directory| directory.entry(*id).is_some()));
-
-                    if completed_epoch == Some(current_epoch) {
-                        return (queued, completed_epoch);
-                    }
-                    let is_complete = retrier.queue_orphans(run, &mut queued);
-                    (queued, if is_complete { Some(current_epoch) } else { None })
-                });
-                // If the scan panics, `queued` is lost. Calls are then repeated, which backends
-                // must expect.
-                (queued, completed_epoch) = scan.await.unwrap_or_default();
-            }
-
-            tokio::select! {
-                _ = epoch.changed() => (),
-                _ = ready.changed() => (),
-                () = tokio::time::sleep(CHECK_INTERVAL) => (),
-            }
-        }
-    }
-
-    /// Queues the calls for the orphans whose successor is `run`, and adds them to `queued`. Skips
-    /// those that are in `queued` already. Returns false if some were left for later.
-    fn queue_orphans(&self, run: NodeRun, queued: &mut BTreeSet<ConnectionId>) -> bool {
-        let replica = self.consensus.replica();
-        // Returns an orphan's context, and whether `run` is the orphan's standby. Returns `None`
-        // unless `run` is the orphan's successor. A living standby is always the successor.
-        let read_own_orphan = |id| {
-            replica.read(|directory| {
-                let entry = directory.entry(id)?;
-                if placement::successor(directory, id, entry.owner) != Some(run) {
-                    return None;
-                }
-                Some((entry.context(), directory.holder(entry) == Some(run)))
-            })
-        };
-
-        let mut scan = OrphanScan::default();
-        let parts = std::iter::from_fn(|| replica.read(|directory| scan.next_part(directory)));
-        // Orphans that do not fit into the backlog stay in the directory until a later scan.
-        let capacity = self.backlog.lock().capacity();
-        let mut orphans = Vec::new();
-        let mut is_complete = true;
-        for id in parts.flat_map(OrphanScanPart::orphans).filter(|id| !queued.contains(id)) {
-            let Some((context, is_standby)) = read_own_orphan(id) else { continue };
-            // A standby that has its copy takes the connection over, and then no call is needed. A
-            // later scan checks whether that has happened.
-            if orphans.len() >= capacity || (is_standby && self.delivery.copies.continues(id)) {
-                is_complete = false;
-                continue;
-            }
-            // This standby has neither the copy nor the connection. It may have lost the copy. But
-            // it may also have taken the connection over since the directory was read, and the
-            // connection may have moved on or ended. So read the directory again.
-            if is_standby && read_own_orphan(id).is_none() {
-                continue;
-            }
-            // The user that `$connect` has assigned, in case the directory does not have it yet.
-            let user = self.delivery.interest.early_joins.user(id);
-            orphans.push(PendingDisconnect::for_orphan(id, context, user.as_deref(), run));
-        }
-        if !orphans.is_empty() {
-            info!(orphans = orphans.len(), %run, "calling $disconnect for connections of dead runs");
-            queued.extend(orphans.iter().map(|pending| pending.connection));
-            for pending in orphans {
-                self.push(pending);
-            }
-        }
-        is_complete
-    }
-
     /// Adds a call to the backlog, and wakes `call_all`.
     fn push(&self, pending: PendingDisconnect) {
         let stage = pending.stage();
@@ -358,7 +244,7 @@ impl DisconnectRetrier {
             }
         };
 
-        let PendingDisconnect { origin, cause, client_facts: hub, trace, retries, .. } = pending;
+        let PendingDisconnect { origin, cause, client_facts, trace, retries, .. } = pending;
         let mut span =
             TraceSpan::begin(SpanKind::Internal, RouteKey::DISCONNECT, trace.get().copied());
         if let Some(first) = span.context() {
@@ -369,8 +255,8 @@ impl DisconnectRetrier {
             span.set("posthorn.attempt", i64::from(*failures) + 1);
         }
 
-        let call =
-            DisconnectCall { info: &info, origin: *origin, cause, hub: hub.as_deref(), retries };
+        let facts = client_facts.as_deref();
+        let call = DisconnectCall { info: &info, origin: *origin, cause, facts, retries };
         match call.run(stages, &gate, span).await {
             AfterDisconnect::Done => DisconnectOutcome::Settled,
             AfterDisconnect::Repeat => DisconnectOutcome::Retry,
@@ -443,31 +329,6 @@ impl Drop for RunningDisconnect {
 }
 
 impl PendingDisconnect {
-    /// Describes the call that `run` makes for an orphan. `user` is the user that `$connect` has
-    /// assigned. If it is `None`, the user in `context` is used.
-    fn for_orphan(
-        connection: ConnectionId,
-        context: ConnectionContext,
-        user: Option<&str>,
-        run: NodeRun,
-    ) -> PendingDisconnect {
-        let stored = ConnectionInfo::decode_with_user(connection, &context).ok();
-        let user = user.or(stored.and_then(|(_, user)| user));
-        let hub = user.map(|user| Box::new(ClientFacts::from_user(user)));
-        PendingDisconnect {
-            connection,
-            context,
-            api_key: None,
-            cause: CloseCause::Lost,
-            // The count of the connection's events was lost with its node, so it starts again.
-            origin: EventOrigin { run, sequence: 1 },
-            client_facts: hub,
-            trace: OnceLock::new(),
-            retries: Mutex::default(),
-            local_permit: None,
-        }
-    }
-
     /// Returns the connection's API and stage. The names are empty if the context cannot be read.
     fn stage(&self) -> StageId {
         let (api, stage) = ConnectionInfo::peek_stage(&self.context).unwrap_or_default();

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_api_gateway::outcome::message::MessageEnd;
 use posthorn_integration::Gate;
-use posthorn_stages::Stage;
+use posthorn_stages::{Stage, Stages};
 use posthorn_telemetry::Metrics;
 use posthorn_types::connection_info::ConnectionInfo;
 use tokio::sync::Notify;
@@ -80,6 +80,12 @@ impl DroppedMessages {
         if !self.is_stopped.load(Ordering::SeqCst) {
             stopped.await;
         }
+    }
+
+    /// Reports a message that is dropped because its connection was closed.
+    pub fn report_closed(&self, stages: &Stages, info: &ConnectionInfo) {
+        let no_route = "";
+        self.report(stages.of(info), info, no_route, DropCause::Closed);
     }
 
     /// Counts and logs a dropped message. `route` is empty if none was selected yet.

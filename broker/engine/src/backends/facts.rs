@@ -1,9 +1,8 @@
 //! The facts about a connection that events for backends carry, and that can change: its user, tags
 //! and state, and the number of its events.
 //!
-//! They are read from the connection's session. The *directory*, which is the list of connections
-//! that all nodes share, has the unchanging `ConnectionInfo`. Of these facts, it may have only the
-//! user that `$connect` has set.
+//! They are read from the connection's session. The directory has the unchanging `ConnectionInfo`.
+//! Of these facts, it may have only the user that `$connect` has set.
 
 use std::sync::Arc;
 
@@ -14,6 +13,7 @@ use posthorn_session::protocol::Protocol;
 use posthorn_types::connection_info::{ConnectionInfo, TAGS};
 use posthorn_types::message::tags::Tags;
 
+use crate::backends::in_flight::InFlight;
 use crate::delivery::ConnectionHandle;
 
 /// A snapshot of a client's changeable facts, for one event.
@@ -62,10 +62,19 @@ impl ClientFacts {
             idempotency_key: None,
         }
     }
+
+    /// Like [`ClientFacts::for_event`], with what a hub's client has sent beside its message.
+    pub(super) fn for_message<'a>(&'a self, in_flight: &'a InFlight) -> HubFacts<'a> {
+        HubFacts {
+            event: in_flight.event.as_deref().map(|(name, content)| (&**name, content)),
+            idempotency_key: in_flight.idempotency_key.as_deref(),
+            ..self.for_event()
+        }
+    }
 }
 
-/// Counts a new event of the connection, and returns its origin: the *run* (one lifetime of a node
-/// in the cluster) that owns the connection, and the event's sequence number.
+/// Counts a new event of the connection, and returns its origin: the run that owns the connection,
+/// and the event's sequence number.
 pub(super) fn next_origin(handle: &Arc<ConnectionHandle>) -> EventOrigin {
     handle.with(|session, _| {
         session.profile.events += 1;

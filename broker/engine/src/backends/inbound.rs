@@ -2,16 +2,13 @@
 //!
 //! A message passes these steps: route selection, rate limits, validation against the route's
 //! models, the call of the integration, and on a two-way route the reply. If a step fails, the
-//! client gets an error. The routes belong to the connection's *stage* (one instance of an API,
-//! such as `chat/prod`). A client of a *hub* (an endpoint for Web PubSub's client libraries) can
-//! send named *events*, whose name selects the route.
+//! client gets an error.
 //!
 //! If the client's protocol has its own form of replies, a message has a *ticket*, which sends the
 //! reply in that form. A ticket that is dropped unused sends an error.
 //!
-//! Calls wait while this node is *paused* (its lease from the cluster's leader has expired),
-//! because another node may be responsible for the connection by now. They are dropped once that is
-//! certain: see [`OwnerCheck`].
+//! Calls wait while this node has no lease, because another node may be responsible for the
+//! connection by now. They are dropped once that is certain: see [`OwnerCheck`].
 //!
 //! The connection's task selects a message's route and validates it, within the small budget
 //! `Allowance::Quick`. If that is not enough, the message is *deferred*: another task repeats the
@@ -25,7 +22,7 @@ use posthorn_api_gateway::access_log::EventType;
 use posthorn_api_gateway::call::ResponseExposure;
 use posthorn_api_gateway::event::context::{EventOrigin, RequestMeta};
 use posthorn_api_gateway::event::ids::MessageId;
-use posthorn_api_gateway::event::proxy::{Event, HubFacts, MessageEvent};
+use posthorn_api_gateway::event::proxy::{Event, MessageEvent};
 use posthorn_api_gateway::model::ValidationError;
 use posthorn_api_gateway::outcome::message::MessageEnd;
 use posthorn_api_gateway::route::error_frame::{ErrorFrame, client_request_id};
@@ -57,7 +54,7 @@ use crate::backends::dropped::{DropCause, DroppedMessages};
 use crate::backends::facts::{ClientFacts, next_origin, set_connection_state};
 use crate::backends::gate::OwnerGate;
 use crate::backends::in_flight::{InFlight, MessageTurn};
-use crate::backends::reply_types;
+use crate::backends::replies::{self, ReplyLimits};
 use crate::backends::throttling::RateLimits;
 use crate::delivery::ConnectionHandle;
 use crate::sessions::tail::{MessagePreview, TailEventKind};
@@ -87,32 +84,27 @@ enum RouteSelection<'a> {
 
 /// Passes the events of clients to backends, and their replies back.
 pub struct Inbound {
-    /// The size limit of a reply. Larger replies are not sent: the client gets an error instead.
-    reply_bytes_max: usize,
-    /// The size limit of a reply to a hub's event, or from a webhook.
-    hub_reply_bytes_max: usize,
+    reply_limits: ReplyLimits,
     /// Reports the messages that reach no backend.
     pub dropped: Arc<DroppedMessages>,
 }
 
 impl Inbound {
-    pub fn new(
-        reply_bytes_max: usize,
-        hub_reply_bytes_max: usize,
-        dropped: DroppedMessages,
-    ) -> Inbound {
-        Inbound { reply_bytes_max, hub_reply_bytes_max, dropped: Arc::new(dropped) }
+    pub fn new(reply_limits: ReplyLimits, dropped: DroppedMessages) -> Inbound {
+        Inbound { reply_limits, dropped: Arc::new(dropped) }
+    }
+
+    /// Drops a message that has arrived after the connection's close, and sends an error.
+    pub fn reject_after_close(&self, stages: &Stages, in_flight: &InFlight) {
+        let InFlight { handle, .. } = in_flight;
+        self.dropped.report_closed(stages, &handle.info);
+        let frame = ErrorFrame::InternalServerError(request(None).id);
+        reply_error(in_flight, &handle.attachment.metrics.unrouted, frame);
     }
 
     /// Passes a client's message to its route. If the client names an event, that name is the
     /// route's key.
-    pub fn dispatch(
-        self: &Arc<Inbound>,
-        stages: &Stages,
-        // The message counts as handled when this is dropped: at the end of this function, or of
-        // the integration call.
-        in_flight: InFlight,
-    ) {
+    pub fn dispatch(self: &Arc<Inbound>, stages: &Stages, in_flight: InFlight) {
         let InFlight { handle, message, event, .. } = &in_flight;
         let stage = stages.of(&handle.info);
 
@@ -339,7 +331,7 @@ struct MessageCall {
     /// The key of the route.
     key: String,
     route: Route,
-    /// This node's *run* (its current lifetime in the cluster), and the event's sequence number.
+    /// This node's run, and the event's sequence number.
     origin: EventOrigin,
     /// Lets the call proceed only while this node owns the connection.
     gate: Arc<dyn Gate>,
@@ -418,11 +410,7 @@ impl MessageCall {
             message,
             stage_variables: &stage.identity.variables,
             origin: Some(self.origin),
-            hub: HubFacts {
-                event: in_flight.event.as_deref().map(|(name, content)| (&**name, content)),
-                idempotency_key: in_flight.idempotency_key.as_deref(),
-                ..client.for_event()
-            },
+            hub: client.for_message(in_flight),
         });
 
         let mut record = RequestRecord::of(stage, &event).with_span(span);
@@ -475,7 +463,7 @@ impl MessageCall {
     /// Gives the response its data type if the route is two-way, and passes it to [`reply`].
     fn reply(&self, mut response: IntegrationResponse) -> Result<(), CallError> {
         if self.route.is_two_way {
-            response = reply_types::with_data_type(&self.in_flight, response)?;
+            response = replies::with_data_type(&self.in_flight, response)?;
         }
         reply(&self.in_flight, &self.route, &mut response, self.request.trace, &self.inbound)
     }
@@ -593,14 +581,7 @@ fn reply(
     }
 
     let body = if route.is_two_way { response.body.take() } else { None };
-    let bytes = body.as_ref().map_or(0, |body| body.payload.len());
-    let is_hub_reply = in_flight.event.is_some() || route.integration.is_webhook();
-    let bytes_max =
-        if is_hub_reply { inbound.hub_reply_bytes_max } else { inbound.reply_bytes_max };
-    if bytes > bytes_max {
-        let error = format!("the response has {bytes} bytes; at most {bytes_max} are allowed");
-        return Err(CallError::BadAnswer(error));
-    }
+    inbound.reply_limits.check(in_flight, route, body.as_ref())?;
 
     let mut span = match body {
         Some(_) => TraceSpan::child(SpanKind::Producer, "reply", trace),
@@ -671,7 +652,7 @@ pub fn reply_error(in_flight: &InFlight, metrics: &RouteMetrics, frame: ErrorFra
     }
 }
 
-/// Shows a received message to the operators who *tail* the connection (follow its events live).
+/// Shows a received message to the operators who follow the connection live.
 pub fn show_received(handle: &ConnectionHandle, message: &Message, route: Option<&str>) {
     handle.attachment.tails.show(|with_payload| TailEventKind::Received {
         message: MessagePreview::of(message, with_payload),
@@ -679,8 +660,8 @@ pub fn show_received(handle: &ConnectionHandle, message: &Message, route: Option
     });
 }
 
-/// Shows a message's outcome to the operators who tail the connection. `client_error` is the status
-/// and text of the error that the client received, if any.
+/// Shows a message's outcome to the operators who follow the connection. `client_error` is the
+/// status and text of the error that the client received, if any.
 pub(super) fn show_handled(
     handle: &ConnectionHandle,
     route: Option<&str>,

@@ -20,6 +20,6 @@ pub mod in_flight;
 pub mod inbound;
 pub mod may_join;
 mod notifications;
-mod reply_types;
+pub mod replies;
 mod response_mistakes;
 pub mod throttling;

@@ -1,53 +1,34 @@
-//! The calls that the *edge* (the listener for clients) makes during the life of a connection, from
-//! its opening until it ends or moves to another node.
-//!
-//! A *reliable* client may *resume* its connection on a new socket (*recover*, in metrics). If that
-//! socket is at another node, that node *relays* the socket's bytes to this one, until the
-//! connection moves there in a *swap*. A connection's *standby* is the node that keeps a copy of
-//! it, and can *take it over*.
-//!
-//! A connection belongs to a *stage*, one instance of an API. `$connected` and `$disconnect` are
-//! routes of that API, which notify its backend.
-//!
-//! Clients of *hubs*, which speak Web PubSub's protocols, are passed on to `WebPubSub`.
+//! The calls that the edge makes during the life of a connection, from its opening until it ends.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_api_gateway::outcome::end::ConnectionEnd;
 use posthorn_api_gateway::route::table::RouteKey;
-use posthorn_base::clock::epoch_ms;
 use posthorn_base::count_limit::{CountLimit, CountPermit};
-use posthorn_config::node::EdgeSettings;
 use posthorn_connection::Undispatched;
 use posthorn_consensus::Consensus;
 use posthorn_session::Session;
-use posthorn_telemetry::{HandshakeOutcome, Metrics};
+use posthorn_telemetry::{Closed, HandshakeOutcome, Label as _, Metrics};
 use posthorn_types::close::CloseCause;
-use posthorn_types::ids::{ConnectionId, NodeId};
+use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::websocket::Message;
 use tokio::sync::{Mutex, mpsc};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::backends::disconnects::DisconnectRetrier;
-use crate::backends::dropped::DropCause;
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::Inbound;
-use crate::delivery::driver::Driver;
 use crate::delivery::online::OnlineLists;
 use crate::delivery::recent_traffic::EndedTraffic;
-use crate::delivery::{ConnectionHandle, Delivery, await_callback, for_each_connection};
+use crate::delivery::{ConnectionHandle, Delivery, for_each_connection};
 use crate::services::CurrentStages;
-use crate::sessions::tail::TailEventKind;
 use crate::web_pubsub::WebPubSub;
 
 /// Time between two checks whether all connections have ended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-
-/// A prepared move of a connection to the node that relays its client.
-pub type Swap = posthorn_delivery::Swap<Driver>;
 
 /// The open connections of this node.
 pub struct Clients {
@@ -85,9 +66,8 @@ pub struct LostMessages {
 impl Clients {
     /// Completes a connection whose handshake was accepted: makes it visible as a member of its
     /// groups, sends it their lists of online members, calls `$connected`, applies its user's limit
-    /// of connections, and counts it. Returns the first message for the client, if its protocol has
-    /// one.
-    pub fn on_opened(&self, handle: &Arc<ConnectionHandle>) -> Option<Message> {
+    /// of connections, and counts it.
+    pub fn on_opened(&self, handle: &Arc<ConnectionHandle>) {
         self.delivery.members.show(handle);
         self.online.on_shown(handle);
         self.keep_standby_if_configured(handle);
@@ -103,62 +83,6 @@ impl Clients {
         self.metrics.edge.connections.increment(1);
         handle.attachment.metrics.connections.increment(1);
         handle.attachment.metrics.outcomes.on_opened(&handle.info);
-
-        WebPubSub::greeting(handle)
-    }
-
-    /// Continues a connection that its client has resumed on another socket, and queues what the
-    /// client has missed. `relay` is the other node that has the socket, if any. A later swap would
-    /// move the connection to that node.
-    pub fn on_recovered(
-        &self,
-        handle: &Arc<ConnectionHandle>,
-        relay: Option<NodeId>,
-        now: Instant,
-    ) {
-        // Notify the operators who tail this connection.
-        handle.attachment.tails.show(|_| TailEventKind::Recovered);
-        self.delivery.absences.on_reconnected(now, handle);
-        handle.with(|session, _| {
-            session.resume(now);
-            session.set_relay(relay);
-        });
-
-        if handle.read(Session::needs_standby) {
-            self.delivery.standbys.keep_standby(handle);
-        }
-        record_new_socket(handle);
-        self.hubs.on_resumed(handle);
-        // Close the connection if it is banned.
-        self.delivery.bans.on_arrived(handle);
-        if handle.read(Session::is_departing) {
-            handle.close(self.drain_cause.clone());
-        }
-        self.metrics.edge.recovered.increment(1);
-    }
-
-    /// Continues a connection that has moved to this node in a swap. This node has relayed the
-    /// client's socket so far, and now serves it.
-    pub fn on_followed(&self, handle: &Arc<ConnectionHandle>, now: Instant) {
-        if handle.with(|session, _| session.take_socket()) {
-            record_new_socket(handle);
-        } else {
-            // The session does not expect the socket, so treat this as an ordinary resume.
-            let relay = None;
-            self.on_recovered(handle, relay, now);
-        }
-    }
-
-    /// Waits until the connection can move to the node that relays its client.
-    pub async fn prepare_swap(&self, handle: &Arc<ConnectionHandle>) -> Swap {
-        loop {
-            match await_callback(|then| self.delivery.swaps.prepare(handle.clone(), then)).await {
-                Some(Ok(swap)) => return swap,
-                Some(Err(pause)) => tokio::time::sleep(pause).await,
-                // The node is stopping.
-                None => std::future::pending().await,
-            }
-        }
     }
 
     /// Passes a client's message to its protocol, or to its route.
@@ -167,22 +91,10 @@ impl Clients {
         let stages = self.stages.load();
         let in_flight = InFlight::new(handle, message);
 
-        // A closing connection passes no messages on, except those that only keep its protocol
-        // going.
-        if in_flight.is_after_close && !WebPubSub::is_upkeep(handle, &in_flight.message) {
-            let no_route = "";
-            self.inbound.dropped.report(
-                stages.of(&handle.info),
-                &handle.info,
-                no_route,
-                DropCause::Closed,
-            );
-            self.hubs.reject(in_flight);
-            return;
-        }
-
         if WebPubSub::handles_messages_of(handle) {
             self.hubs.on_message(&stages, in_flight);
+        } else if in_flight.is_after_close {
+            self.inbound.reject_after_close(&stages, &in_flight);
         } else {
             self.inbound.dispatch(&stages, in_flight);
         }
@@ -191,11 +103,9 @@ impl Clients {
     /// Reports messages that a closed connection does not pass on.
     pub fn discard(&self, handle: &ConnectionHandle, discarded: &Undispatched) {
         let stages = self.stages.load();
-        let stage = stages.of(&handle.info);
         for message in &discarded.messages {
             if !WebPubSub::is_upkeep(handle, message) {
-                let no_route = "";
-                self.inbound.dropped.report(stage, &handle.info, no_route, DropCause::Closed);
+                self.inbound.dropped.report_closed(&stages, &handle.info);
             }
         }
     }
@@ -223,7 +133,7 @@ impl Clients {
     }
 
     /// Finishes a connection of this node that has ended. Calls `$disconnect` if a cause is given,
-    /// and then removes the connection from the *directory*, the cluster's list of connections.
+    /// and then removes the connection from the directory.
     pub fn retire(&self, handle: &Arc<ConnectionHandle>, disconnect: Option<CloseCause>) {
         let finishing = self.finishing.add();
         self.let_go(handle);
@@ -234,15 +144,6 @@ impl Clients {
                 self.consensus.registrar().close(handle.owner, handle.info.connection);
             }
         }
-        hold_until_quiet(handle, finishing);
-    }
-
-    /// Finishes a connection that has moved to another node. Its calls that still run may end.
-    pub fn forget(&self, handle: &Arc<ConnectionHandle>) {
-        let finishing = self.finishing.add();
-        // Operators can no longer follow the connection at this node.
-        handle.attachment.tails.end(None);
-        self.let_go(handle);
         hold_until_quiet(handle, finishing);
     }
 
@@ -283,6 +184,11 @@ impl Clients {
     /// Counts the end of an open connection in the metrics, and lists it if it is a failure.
     /// `has_discarded` says that [`Clients::on_discarded`] was called for the connection.
     pub fn on_closed(&self, handle: &ConnectionHandle, cause: &CloseCause, has_discarded: bool) {
+        // The cause's own text may come from the client or a backend, so only its label is logged.
+        let reason = Closed::from(cause);
+        let connection = handle.info.connection;
+        debug!(%connection, reason = reason.name(), code = cause.code(), "closed a connection");
+
         let end = if has_discarded {
             ConnectionEnd::with_discarded_messages(cause)
         } else {
@@ -290,13 +196,13 @@ impl Clients {
         };
         handle.attachment.metrics.connections.decrement(1);
         self.metrics.edge.connections.decrement(1);
-        self.metrics.edge.closed.at(cause.into()).increment(1);
+        self.metrics.edge.closed.at(reason).increment(1);
         handle.attachment.metrics.outcomes.on_end(&handle.info, cause, end);
 
         if let ConnectionEnd::Failed(explanation) = end
             && let Some(stage) = self.stages.load().of(&handle.info)
         {
-            // The reason of a hub's frame may quote the client, so only its code is listed.
+            // The reason of an invalid frame may quote the client, so only its code is listed.
             let error = match cause {
                 CloseCause::InvalidFrame(frame) => format!("{}: {explanation}", frame.code),
                 CloseCause::MessageTooBig => {
@@ -326,59 +232,6 @@ impl Clients {
         self.ended.on_ended(handle);
         self.delivery.local.end(handle);
         self.hubs.on_ended(handle);
-        // A client may be waiting to resume the connection here. Drop its request, so that the
-        // search for the connection begins again.
-        drop(handle.attachment.take_recovery_request());
-    }
-
-    /// Whether the connection may move to another node now. A move would end a message that the
-    /// client is streaming, and would restart a close that is in progress.
-    pub fn is_movable(&self, handle: &ConnectionHandle) -> bool {
-        WebPubSub::is_movable(handle) && !handle.read(|session| session.calls.is_closing())
-    }
-
-    /// Moves a connection to another node while its client is disconnected. Returns false if no
-    /// other node can take it.
-    pub async fn hand_over(&self, handle: &Arc<ConnectionHandle>) -> bool {
-        let has_moved = await_callback(|then| self.delivery.standbys.hand_over(handle, then)).await
-            == Some(true);
-        if !has_moved {
-            let api = &handle.info.endpoint.api_id;
-            let connection = handle.info.connection;
-            info!(%api, %connection, "no other node could continue a connection");
-        }
-        has_moved
-    }
-
-    /// Waits for the next connection that this node has taken over. Returns it with the permit that
-    /// counts it among the connections of its stage. Only one task may call this.
-    pub async fn taken_over(&self) -> Option<(Arc<ConnectionHandle>, Option<CountPermit>)> {
-        let handle = self.taken_over.lock().await.recv().await?;
-        self.metrics.edge.taken_over.increment(1);
-        self.metrics.edge.connections.increment(1);
-        handle.attachment.metrics.connections.increment(1);
-        handle.attachment.metrics.outcomes.on_opened(&handle.info);
-        self.hubs.on_taken_over(&handle);
-        self.online.on_shown(&handle);
-        self.delivery.bans.on_arrived(&handle);
-        self.keep_standby_if_configured(&handle);
-
-        // The client is not new, so the stage's limit of connections does not apply.
-        let no_limit = None;
-        let stage_permit = self
-            .stages
-            .load_full()
-            .of(&handle.info)
-            .and_then(|stage| stage.connections.enter(no_limit));
-        Some((handle, stage_permit))
-    }
-
-    /// Begins to give the connection a standby, if its stage is configured to keep a second copy.
-    fn keep_standby_if_configured(&self, handle: &Arc<ConnectionHandle>) {
-        if self.stages.load_full().of(&handle.info).is_some_and(|stage| stage.connection_copies > 1)
-        {
-            self.delivery.standbys.keep_standby(handle);
-        }
     }
 
     /// Starts to close all connections of this node.
@@ -422,28 +275,6 @@ impl Clients {
 }
 
 /// Keeps a permit until none of the connection's messages is in flight.
-fn hold_until_quiet(handle: &Arc<ConnectionHandle>, permit: CountPermit) {
+pub(super) fn hold_until_quiet(handle: &Arc<ConnectionHandle>, permit: CountPermit) {
     handle.with(|session, out| session.calls.when_quiet(Box::new(|_| drop(permit)), out));
-}
-
-/// Records when the client got its new socket, because balancing the load between nodes closes the
-/// oldest sockets first.
-fn record_new_socket(handle: &ConnectionHandle) {
-    if let Some(recovery) = &handle.attachment.recovery {
-        recovery.returned_at_ms.store(epoch_ms(), Ordering::Relaxed);
-    }
-}
-
-/// Describes the limits for the size of messages and frames. Clients of hubs have their own.
-pub(super) fn describe_size_limits(settings: &EdgeSettings) -> String {
-    let bytes = |limit: Option<u64>| match limit {
-        Some(bytes) => format!("{bytes} bytes"),
-        None => "no limit".to_owned(),
-    };
-    let describe = |settings: &EdgeSettings| {
-        let message = bytes(settings.message_bytes_max.0);
-        let frame = bytes(settings.frame_bytes_max.0);
-        format!("message: {message}, frame: {frame}")
-    };
-    format!("{}; at hubs, {}", describe(settings), describe(&settings.for_hubs()))
 }

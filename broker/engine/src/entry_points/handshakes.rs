@@ -1,14 +1,10 @@
-//! The steps of a new client's handshake, which the listener for clients calls in this order:
+//! The steps of a new client's handshake, which the edge calls in this order:
 //!
-//! 1. [`Handshakes::admit`] finds the *stage* (one instance of an API, such as `chat/prod`), and
-//!    checks that this node can take clients.
-//! 2. [`Handshakes::authorize`] checks the client's credentials, and the bans.
+//! 1. [`Handshakes::admit`] finds the stage, and checks that this node can take clients.
+//! 2. [`Handshakes::authorize`] checks the client's credentials.
 //! 3. [`Handshakes::begin`] creates the connection at this node.
-//! 4. [`Handshakes::register`] commits it to the *directory*, the cluster's list of connections.
+//! 4. [`Handshakes::register`] commits it to the directory.
 //! 5. [`Handshakes::call_connect`] calls the backend's `$connect` route.
-//!
-//! A client may address a stage through its *hub*: an endpoint for client libraries that speak Web
-//! PubSub's protocols.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,17 +13,15 @@ use posthorn_api_gateway::event::handshake::HandshakeParts;
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_api_gateway::outcome::handshake::HandshakeEnd;
 use posthorn_authorization::clients::AcceptedClient;
-use posthorn_authorization::hubs::{HubClient, HubRequest};
-use posthorn_authorization::refusal::{ClientRejection, RejectedHandshake};
+use posthorn_authorization::refusal::RejectedHandshake;
 use posthorn_base::draining::Draining;
 use posthorn_base::ids::request;
-use posthorn_cluster::bans::{ClientIdentity, TokenAge};
+use posthorn_cluster::bans::TokenAge;
 use posthorn_cluster::directory::update_batcher::DirectoryChange;
 use posthorn_cluster::drain::ShutdownPhase;
 use posthorn_consensus::Consensus;
 use posthorn_delivery::joining::NewConnection;
 use posthorn_session::profile::ConnectOptions;
-use posthorn_stages::wrong_address::WrongAddress;
 use posthorn_stages::{Stage, request_record};
 use posthorn_telemetry::Newcomer;
 use posthorn_types::connect_outcome::ConnectOutcome;
@@ -37,9 +31,10 @@ use tracing::info;
 
 use crate::backends::connect_answer::{ConnectResponse, add_tags};
 use crate::backends::inbound::Inbound;
-use crate::bans::rejection_for;
 use crate::delivery::recent_traffic::HandshakeTraffic;
 use crate::delivery::{ConnectionHandle, Delivery, Joining, await_callback};
+use crate::entry_points::ban_checks::BanChecks;
+use crate::entry_points::stage_address::StageAddress;
 use crate::services::{CurrentStages, Services};
 use crate::sessions::Attachment;
 use crate::web_pubsub::WebPubSub;
@@ -57,28 +52,33 @@ pub enum HandshakeAdmission {
 /// The stage and the node run for a handshake that may continue.
 pub struct Admitted {
     pub stage: Arc<Stage>,
-    /// The current *run* (lifetime in the cluster) of this node, which will own the connection.
+    /// The current [`NodeRun`] of this node, which will own the connection.
     pub owner: NodeRun,
 }
 
-/// Opens connections for the *edge*, the listener for clients.
+/// Opens connections for the edge.
 pub struct Handshakes {
     consensus: Consensus,
     stages: CurrentStages,
     draining: Arc<Draining>,
     delivery: Arc<Delivery>,
     inbound: Arc<Inbound>,
+    pub bans: BanChecks,
     /// The recent handshakes of each address, for operators.
     pub(crate) traffic: HandshakeTraffic,
 }
 
-/// A client that may connect, and what it has asked for.
-pub struct AuthorizedClient<'a> {
-    /// Set for the client of a hub.
-    pub hub_client: Option<HubClient>,
-    pub options: ConnectOptions,
-    /// The groups that the client's token names.
-    pub groups: &'a [Arc<str>],
+/// A client that may connect.
+pub struct AuthorizedClient {
+    pub credentials: AcceptedClient,
+    token_age: TokenAge,
+}
+
+/// A connection for which `$connect` is not called yet.
+pub struct OpeningConnection {
+    pub joining: Joining,
+    parts: HandshakeParts,
+    token_age: TokenAge,
 }
 
 impl Handshakes {
@@ -93,66 +93,39 @@ impl Handshakes {
             draining: services.draining.clone(),
             delivery: delivery.clone(),
             inbound: inbound.clone(),
+            bans: BanChecks(delivery.clone()),
             traffic: HandshakeTraffic::default(),
         }
     }
 
-    /// Finds the stage of a handshake. `hub` is the name in the path of a hub's client. `is_sse`
-    /// says whether the client asks for server-sent events.
-    pub fn find_stage(
-        &self,
-        host: &str,
-        path: &str,
-        hub: Option<&str>,
-        is_sse: bool,
-    ) -> Option<Arc<Stage>> {
-        let stages = self.stages.load();
-        match hub {
-            // Hubs have no server-sent events.
-            Some(_) if is_sse => None,
-            Some(hub) => stages.for_hub_client(hub).cloned(),
-            None => stages.for_plain_client(host, path, is_sse).cloned(),
-        }
+    pub fn find_stage(&self, address: StageAddress<'_>) -> Option<Arc<Stage>> {
+        address.find(&self.stages.load()).cloned()
     }
 
     /// Whether an address for which this node finds no stage may still be valid. The node may be
     /// unable to load that API, or may not know of it yet.
-    pub fn may_lack_stage(&self, host: &str, path: &str, hub: Option<&str>) -> bool {
+    pub fn may_lack_stage(&self, address: StageAddress<'_>) -> bool {
         let lease = self.consensus.lease();
         let is_current = lease.held().is_some() && !lease.is_behind();
         let stages = self.stages.load();
-        stages.may_lack_names(is_current) || stages.why_unserved(host, path, hub).is_some()
+        stages.may_lack_names(is_current) || address.is_unserved(&stages)
     }
 
-    /// Counts a handshake for the operators' command `posthorn top`, whatever its outcome.
-    pub fn count(&self, stage: &Stage, address: IpAddr) {
-        self.traffic.on_handshake(&stage.identity.api_id, &stage.identity.name, address);
+    /// Counts a handshake for the operators' command `posthorn top`, whatever its outcome. Returns
+    /// its stage.
+    pub fn count(&self, address: StageAddress<'_>, client: IpAddr) -> Option<Arc<Stage>> {
+        let stage = self.find_stage(address)?;
+        self.traffic.on_handshake(&stage.identity.api_id, &stage.identity.name, client);
+        Some(stage)
     }
 
-    /// Rejects a blocked address.
-    pub fn check_address(&self, stage: &Stage, address: IpAddr) -> Result<(), ClientRejection> {
-        let client =
-            ClientIdentity::from_address(&stage.identity.api_id, &stage.identity.name, address);
-        self.delivery.bans.authorize(&client).map_err(|cause| rejection_for(cause, &client))
-    }
-
-    /// Decides whether this node takes new clients of the handshake's stage. The other parameters
-    /// are those of `find_stage`; `client` only serves to record a wrong address or a removed
-    /// stage.
-    pub fn admit(
-        &self,
-        client: Newcomer<'_>,
-        host: &str,
-        path: &str,
-        hub: Option<&str>,
-        is_sse: bool,
-    ) -> HandshakeAdmission {
-        let Some(stage) = self.find_stage(host, path, hub, is_sse) else {
-            let stages = self.stages.load_full();
-            WrongAddress::new(&stages, host, path, hub).record_client(client, is_sse);
+    /// Decides whether this node takes new clients at `address`. `client` only serves to record a
+    /// wrong address or a removed stage.
+    pub fn admit(&self, client: Newcomer<'_>, address: StageAddress<'_>) -> HandshakeAdmission {
+        let Some(stage) = self.find_stage(address) else {
+            address.record_wrong(&self.stages.load_full(), client);
             // If another node may have the stage, the client should try there.
-            let may_exist = self.may_lack_stage(host, path, hub);
-            return if may_exist {
+            return if self.may_lack_stage(address) {
                 HandshakeAdmission::NotReady
             } else {
                 HandshakeAdmission::UnknownStage
@@ -184,89 +157,68 @@ impl Handshakes {
     }
 
     /// Authorizes a client's handshake. Credentials for the broker itself are removed from `parts`.
-    ///
-    /// Returns what the credentials grant, and when they were issued, which decides whether a ban
-    /// revokes them.
-    pub fn authorize<'a>(
+    pub async fn authorize(
         &self,
-        stage: &'a Stage,
-        info: &'a ConnectionInfo,
-        parts: &'a mut HandshakeParts,
-        hub: Option<&'a str>,
-    ) -> impl Future<Output = Result<(AcceptedClient, TokenAge), RejectedHandshake>> + Send + use<'a>
-    {
+        address: StageAddress<'_>,
+        stage: &Stage,
+        info: &ConnectionInfo,
+        parts: &mut HandshakeParts,
+    ) -> Result<AuthorizedClient, RejectedHandshake> {
         let stages = self.stages.load_full();
-        let cluster_id = if hub.is_some() { self.consensus.cluster_id() } else { None };
-        let bans = self.delivery.bans.clone();
-        let address_check = self.check_address(stage, info.source_ip);
+        let trace = parts.trace;
+        let reject = |refusal| RejectedHandshake { request: request(trace), refusal };
+        let checks = async {
+            // The address comes first, so that a blocked one costs no call of an authorizer.
+            self.bans.check_address(stage, info.source_ip).map_err(reject)?;
+            let credentials =
+                address.authenticate(&self.consensus, &stages, stage, info, parts).await?;
+            let token_age =
+                self.bans.check_credentials(stage, info, parts, &credentials).map_err(reject)?;
+            Ok::<_, RejectedHandshake>(AuthorizedClient { credentials, token_age })
+        };
+        let client = checks.await.inspect_err(|rejection| {
+            request_record::record_rejection(stage, info, rejection);
+        })?;
 
-        async move {
-            let hub = hub.map(|name| HubRequest {
-                name,
-                names: &stages.hub_names,
-                keys: &stages.hub_keys,
-                cluster_id,
-            });
-            let trace = parts.trace;
-            // A blocked address costs no call of an authorizer.
-            let authorized = match address_check {
-                Ok(()) => stage.clients.authorize(info, parts, hub).await,
-                Err(refusal) => Err(RejectedHandshake { request: request(trace), refusal }),
-            };
-            let accepted = authorized.inspect_err(|rejection| {
-                request_record::record_rejection(stage, info, rejection);
-            })?;
-
-            let token_age = issue_time(stage, info, parts, &accepted);
-            let anonymous = ClientIdentity::from_address(
-                &info.endpoint.api_id,
-                &info.endpoint.stage,
-                info.source_ip,
-            );
-            // The second entry is for the user that `$connect` may name, which is not known yet.
-            let users = [accepted.user_id(), None];
-            let client = ClientIdentity { users, token: token_age, ..anonymous };
-            if let Err(cause) = bans.authorize(&client) {
-                let rejection = RejectedHandshake {
-                    request: request(trace),
-                    refusal: rejection_for(cause, &client),
-                };
-                request_record::record_rejection(stage, info, &rejection);
-                return Err(rejection);
-            }
-
-            // A `fault` does not reject the client, but is reported to operators.
-            if let Some(fault) = &accepted.fault {
-                info!(api = %info.endpoint.api_id, connection = %info.connection, fault, "ignored a part of a client's token");
-                stage.on_rejected(info, "$connect", FailureReason::Credentials, fault);
-            }
-            Ok((accepted, token_age))
+        // A `fault` does not reject the client, but is reported to operators.
+        if let Some(fault) = &client.credentials.fault {
+            info!(api = %info.endpoint.api_id, connection = %info.connection, fault, "ignored a part of a client's token");
+            stage.on_rejected(info, "$connect", FailureReason::Credentials, fault);
         }
+        Ok(client)
     }
 
     /// Creates a new connection, and begins to join its groups. From now on, this node accepts
     /// messages for it.
     pub fn begin(
         &self,
-        info: ConnectionInfo,
-        owner: NodeRun,
-        stage: &Stage,
-        AuthorizedClient { hub_client: client, options, groups }: AuthorizedClient<'_>,
-    ) -> Joining {
+        Admitted { stage, owner }: &Admitted,
+        AuthorizedClient { credentials, token_age }: AuthorizedClient,
+        mut info: ConnectionInfo,
+        mut parts: HandshakeParts,
+        options: ConnectOptions,
+    ) -> OpeningConnection {
+        info.authorized = credentials.authorized.map(Box::new);
+        info.api_key = credentials.api_key.map(Box::new);
+        info.signer = credentials.signer;
+        parts.authorizer_latency_ms = credentials.authorizer_latency_ms;
+
+        // A hub's client also has the state of its protocol.
+        let is_reliable = credentials.hub.as_ref().is_some_and(|hub| hub.is_reliable());
+        let attachment = Attachment::new(stage.metrics.clone(), is_reliable);
+        let group_client = credentials.hub.and_then(|hub| WebPubSub::open(&hub, &attachment));
+
         // If the response to `$connect` may replace the token's groups, the client must not get
         // their messages yet. `call_connect` joins them later.
-        let groups = if replaces_groups(stage) { &[] } else { groups };
-        let is_reliable = client.as_ref().is_some_and(HubClient::is_reliable);
-        let attachment = Attachment::new(stage.metrics.clone(), is_reliable);
-        let client = client.and_then(|client| WebPubSub::open(&client, &attachment));
-        let connection = NewConnection { info, owner, group_client: client, options, attachment };
+        let groups = if replaces_groups(stage) { &[] } else { parts.groups.as_slice() };
+        let connection = NewConnection { info, owner: *owner, group_client, options, attachment };
         let joining = self.delivery.commands.open(connection, groups.iter().cloned());
         let tagged = add_tags(&joining.handle, joining.handle.info.context(TAGS), &[]);
         debug_assert_eq!(tagged, Ok(()), "`authorize` rejects credentials with invalid tags");
         if let Some(names) = stage.topics.presence_data.clone() {
             joining.handle.with(|session, _| session.profile.show_in_presence(names));
         }
-        joining
+        OpeningConnection { joining, parts, token_age }
     }
 
     /// Adds a connection to the directory. Returns true once the connection and its groups are
@@ -298,89 +250,33 @@ impl Handshakes {
     }
 
     /// Calls `$connect`, and gives the connection the user and the groups that the backend names.
-    /// Then it checks the bans again. `token` is the age of the credentials, from `authorize`.
     pub fn call_connect(
         &self,
         stage: Arc<Stage>,
-        joining: Joining,
-        parts: HandshakeParts,
-        token: TokenAge,
+        OpeningConnection { joining, parts, token_age }: OpeningConnection,
     ) -> impl Future<Output = ConnectResponse> + Send + 'static {
         let handle = joining.handle.clone();
         // `begin` has not joined these groups. They apply only if the response names none.
         let token_groups = if replaces_groups(&stage) { parts.groups.clone() } else { Vec::new() };
-        let bans = self.delivery.bans.clone();
+        let bans = self.bans.clone();
         let connected = self.inbound.connect(stage.clone(), handle.clone(), parts);
         // Boxed, so that the future of the whole handshake stays small.
         let connected = Box::pin(connected);
 
         async move {
             let mut response = connected.await;
-            // The *stamps* are the IDs of the bans that name the client when `$connect` responds.
-            // `bans.admit` needs them below.
-            let stamps = bans.stamps(&handle.info, response.user_id.as_deref());
-            let is_accepted = response.verdict == ConnectOutcome::Accepted;
-            if is_accepted {
-                if response.groups.is_empty() {
-                    response.groups = token_groups;
-                }
-                response.apply(&stage, joining).await;
+            if response.verdict != ConnectOutcome::Accepted {
+                return response;
             }
-
-            // Check the bans again, because the backend may have named another user, and a ban may
-            // be newer than the first check. If such a ban has closed the connection, `apply` has
-            // failed too, and the ban is the better reason to report.
-            if is_accepted && let Err(cause) = bans.admit(&handle, token, &stamps) {
-                let rejection = handle.read(|session| {
-                    rejection_for(
-                        cause,
-                        &ClientIdentity { token, ..session.profile.identity(&handle.info) },
-                    )
-                });
-                let details = rejection.reason.as_deref().unwrap_or_default();
-                stage.on_rejected(&handle.info, "$connect", FailureReason::Banned, details);
-                response.overrule(&rejection);
+            if response.groups.is_empty() {
+                response.groups = token_groups;
             }
-
-            // For a client that speaks a hub's protocol, that subprotocol overrides the backend's
-            // choice.
-            handle.read(|session| {
-                if let Some(client) = session.profile.client()
-                    && client.protocol.is_some()
-                {
-                    response.subprotocol = Some(client.subprotocol.to_string());
-                }
-            });
+            let stamps = bans.stamps(&handle.info, &response);
+            response.apply(&stage, joining).await;
+            bans.check_accepted(&stage, &handle, token_age, &stamps, &mut response);
             response
         }
     }
-}
-
-/// Returns when a client's credentials were issued. A signed request has the time of its signature.
-/// A token has the claim `iat`, and an authorizer can set `iat` in its context.
-fn issue_time(
-    stage: &Stage,
-    info: &ConnectionInfo,
-    parts: &HandshakeParts,
-    accepted: &AcceptedClient,
-) -> TokenAge {
-    let now_s = info.connected_at_ms / 1000;
-    if accepted.signer.is_some() {
-        return TokenAge::new(accepted.signed_at_s, now_s);
-    }
-    let Some(authorized) = &accepted.authorized else { return TokenAge::Absent };
-
-    let claims = parts.claims.iter().map(|(name, value)| (&**name, &**value));
-    let context = authorized.context.iter().map(|(name, value)| (&**name, &**value));
-    let Some((_, text)) = claims.chain(context).find(|(name, _)| *name == "iat") else {
-        return TokenAge::Undated;
-    };
-    let token_age = TokenAge::new(text.parse::<f64>().ok().map(|seconds| seconds as u64), now_s);
-    if token_age == TokenAge::Undated {
-        let warning = "`iat` is in the future, or not in seconds since 1970: a revocation would also reject new logins";
-        stage.warn(info, "$connect", warning);
-    }
-    token_age
 }
 
 /// Whether the groups in the response to `$connect` replace those of the token. Otherwise they are

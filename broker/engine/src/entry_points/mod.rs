@@ -6,13 +6,17 @@
 
 mod arrivals;
 pub mod balancer;
+mod ban_checks;
 mod calls;
 pub mod clients;
 mod cut_off;
 pub mod handshakes;
+pub mod hub_clients;
 mod peers;
 mod post_windows;
 pub mod returning;
+mod router;
+mod stage_address;
 pub mod tls_failures;
 mod topics;
 
@@ -40,6 +44,7 @@ use tokio::sync::mpsc;
 use crate::backends::disconnects::DisconnectRetrier;
 use crate::backends::dropped::DroppedMessages;
 use crate::backends::inbound::Inbound;
+use crate::backends::replies::ReplyLimits;
 use crate::bans::BanService;
 use crate::cells::{AllCells, Cells};
 use crate::delivery::driver::Driver;
@@ -49,12 +54,15 @@ use crate::delivery::publishers::Publishers;
 use crate::delivery::recent_traffic::EndedTraffic;
 use crate::delivery::{self, Delivery};
 pub use crate::entry_points::arrivals::{ArrivalWait, Arrivals};
-pub use crate::entry_points::calls::{Calls, FoundConnection, WindowFull};
+pub use crate::entry_points::calls::queries::FoundConnection;
+pub use crate::entry_points::calls::{Calls, WindowFull};
 pub use crate::entry_points::clients::Clients;
 pub use crate::entry_points::cut_off::CutOffMonitor;
 pub use crate::entry_points::handshakes::Handshakes;
 pub use crate::entry_points::peers::PeerService;
 pub use crate::entry_points::returning::ResumingClients;
+use crate::entry_points::router::Router;
+pub use crate::entry_points::stage_address::StageAddress;
 pub use crate::entry_points::topics::Topics;
 use crate::services::{CurrentStages, Services};
 use crate::web_pubsub::WebPubSub;
@@ -150,8 +158,11 @@ impl Engine {
         let publishers = Publishers::new(&services, &delivery, all_cells.clone());
         let presence = Presence::new(&delivery);
         let dropped = DroppedMessages::new(services.metrics.clone());
-        let inbound =
-            Arc::new(Inbound::new(limits.reply_bytes_max, limits.hub_reply_bytes_max, dropped));
+        let reply_limits = ReplyLimits {
+            bytes_max: limits.reply_bytes_max,
+            hub_bytes_max: limits.hub_reply_bytes_max,
+        };
+        let inbound = Arc::new(Inbound::new(reply_limits, dropped));
         let disconnects =
             Arc::new(DisconnectRetrier::new(&services, &delivery, limits.disconnect_retry_max));
         let (relayed_sender, relayed_receiver) = mpsc::channel(RELAYED_MAX);
@@ -165,10 +176,13 @@ impl Engine {
             &inbound,
         ));
 
+        let is_balanced = edge.balance.is_some();
+        let router = Router { delivery: delivery.clone(), cells: cells.clone(), is_balanced };
+
         let engine = Arc::new(Engine {
             publishers,
             arrivals: Arrivals::new(&services, &delivery, &all_cells),
-            calls: Calls::new(&services, &delivery, &cells, edge, limits.streams_max),
+            calls: Calls::new(&services, router, limits.streams_max),
             topics: Topics::new(&services, &delivery, &cells, presence),
             cells,
             all_cells,
@@ -187,7 +201,7 @@ impl Engine {
                 discarded: 0.into(),
                 ended: EndedTraffic::default(),
                 taken_over: taken_over.into(),
-                size_limits: clients::describe_size_limits(edge),
+                size_limits: hub_clients::describe_size_limits(edge),
                 drain_cause: CloseCause::Drained(Arc::new(drain_frame)),
             },
             returning: ResumingClients::new(&services, &delivery, relayed_receiver),

@@ -1,5 +1,4 @@
-//! The state that this node keeps for a client of a *hub* (an endpoint for Web PubSub's client
-//! libraries), and the results of the client's requests.
+//! The state that this node keeps for a hub's client, and the results of the client's requests.
 //!
 //! A client sends *requests*. One kind is the *event*, a named message for the backend, which may
 //! return a *reply*. The client learns the result of a request in one of two ways:
@@ -245,8 +244,7 @@ impl PendingReply {
             }
         };
 
-        // The connection may have a *standby*, another node that keeps a copy of it. The backend's
-        // reply is then held back until the standby has it.
+        // If the connection has a standby, the backend's reply is held back until that has it.
         if !follows_reply || !handle.read(|session| session.had_standby()) {
             acknowledge(handle);
             return;

@@ -63,9 +63,8 @@ impl GroupStates {
         GroupStates { stages: services.stages.clone(), presence, by_topic: Mutex::default() }
     }
 
-    /// Whether the connection's stage spans several *cells* (linked clusters). A watch covers only
-    /// one cell, so a subscription must then be rejected. If so, this also records the reason for
-    /// operators.
+    /// Whether the connection's stage spans several cells. A watch covers only one cell, so a
+    /// subscription must then be rejected. If so, this also records the reason for operators.
     pub(super) fn would_lack_cells(&self, handle: &ConnectionHandle) -> bool {
         let stages = self.stages.load();
         let Some(stage) = stages.of(&handle.info).filter(|stage| stage.topics.spans_cells) else {

@@ -1,4 +1,4 @@
-//! Lets the clients of *hubs* (endpoints for Web PubSub's client libraries) join and leave groups.
+//! Lets the clients of hubs join and leave groups.
 //!
 //! A client may join if one of its roles allows that, or with the *consent* of its backend, which
 //! the route `$mayJoin` asks for. A client can also be a member because its token or a backend has

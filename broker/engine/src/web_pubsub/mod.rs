@@ -15,8 +15,8 @@
 //!   `core/delivery/commands/client_joins`, `core/session/requests/consents`.
 //! * Tokens that expire, and their refresh: `core/session/requests/login`,
 //!   `engine/web_pubsub/refresh`, `edge/guard`.
-//! * Whether a message has arrived: `engine/entry_points/arrivals`, `core/delivery/histories/receipts`,
-//!   `core/session/messages/awaited`.
+//! * Whether a message has arrived: `engine/entry_points/arrivals`,
+//!   `core/delivery/histories/receipts`, `core/session/messages/awaited`.
 
 mod client;
 mod group_states;
@@ -132,6 +132,13 @@ impl WebPubSub {
     /// Handles a message of a connection for which `handles_messages_of` is true.
     pub(crate) fn on_message(&self, stages: &Stages, in_flight: InFlight) {
         let handle = in_flight.handle.clone();
+        // A closing connection passes on only the messages that keep its protocol going.
+        if in_flight.is_after_close && !WebPubSub::is_upkeep(&handle, &in_flight.message) {
+            self.0.inbound.dropped.report_closed(stages, &handle.info);
+            self.0.reject(in_flight);
+            return;
+        }
+
         match ClientMode::for_connection(&handle) {
             Some(ClientMode::Hub(hub)) => self.0.on_message(stages, hub, in_flight),
             Some(ClientMode::Sender { group, no_echo }) => {
@@ -139,11 +146,6 @@ impl WebPubSub {
             }
             None => (),
         }
-    }
-
-    /// Replies with an error to a dropped message of any kind of client.
-    pub(crate) fn reject(&self, in_flight: InFlight) {
-        self.0.reject(in_flight);
     }
 
     /// Whether a message only keeps the connection going, like a ping. Such a message is not missed
@@ -195,5 +197,8 @@ impl WebPubSub {
             self.0.streams.end_all(handle);
             self.0.states.unsubscribe_all(handle);
         }
+        // A client may be waiting to resume the connection here. Drop its request, so that the
+        // search for the connection begins again.
+        drop(handle.attachment.take_recovery_request());
     }
 }

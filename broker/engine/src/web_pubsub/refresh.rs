@@ -1,9 +1,7 @@
 //! Performs the request `refreshToken`, with which a client replaces its token. That extends the
 //! *login* of a connection that would end when its token expires.
 //!
-//! The connection may have a *standby*: another node that keeps a copy, and continues the
-//! connection if this node fails. The client is notified of a success only once the standby has the
-//! new expiry.
+//! The client is notified of a success only once the connection's standby has the new expiry.
 //!
 //! A refresh changes only the token's times, not its claims. The claims are stored in the cluster's
 //! replicated list of connections, so new ones would cost a Raft commit for each client and token.

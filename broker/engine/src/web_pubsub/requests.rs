@@ -1,5 +1,4 @@
-//! Performs the requests of the clients of *hubs*, which are endpoints for client libraries that
-//! speak Web PubSub's protocols.
+//! Performs the requests of the clients of hubs.
 //!
 //! A client with a subprotocol sends requests: it joins groups, sends messages to them, *streams* a
 //! long message to them in pieces, or sets its state in them. It also sends *events*, which are
@@ -307,8 +306,7 @@ impl HubRequests {
             return;
         }
 
-        // Acknowledge a success only once the connection's *standby* (the node that keeps its copy,
-        // if any) has the change.
+        // Acknowledge a success only once the connection's standby, if any, has the change.
         let on_confirmed: Responder = Box::new(acknowledge_later((ack, in_flight)));
         handle.with(|session, out| session.confirm(on_confirmed, out));
     }
@@ -374,8 +372,8 @@ fn on_missing_role(stages: &Stages, handle: &ConnectionHandle, group: &str) {
 /// Handles a field that the client has set in a request, but that has no effect.
 ///
 /// Returns an error if ignoring the field would send the message to more clients than its sender
-/// meant. The same goes for a field about the group's *history* (its stored messages), if the group
-/// has one. In other cases, this only warns the operator.
+/// meant. The same goes for a field about the group's history, if the group has one. In other
+/// cases, this only warns the operator.
 fn on_ignored_field(
     stages: &Stages,
     handle: &ConnectionHandle,

@@ -1,29 +1,25 @@
-//! Counts a new client that a node rejects before it looks at the client's credentials, for the
-//! *stage* (an instance of an API, such as `chat/prod`) that the client has asked for.
+//! Counts a rejected client for the stage that it has asked for, and lists the failures.
 
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_api_gateway::outcome::handshake::HandshakeEnd;
 use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_engine::entry_points::StageAddress;
+use posthorn_stages::Stage;
 use posthorn_telemetry::{HandshakeOutcome, Newcomer, Refused};
 
 use crate::Edge;
-use crate::request::{HandshakeHead, HandshakeKind};
 
-/// Counts a rejection for the handshake's stage, and lists it if it is a failure. `hub` is the name
-/// in the path of a hub's client.
-pub(super) fn record(
+/// Records a client that is rejected before its credentials are checked.
+pub(super) fn record_early(
     edge: &Edge,
-    head: &HandshakeHead,
-    hub: Option<&str>,
+    address: StageAddress<'_>,
     client: Newcomer<'_>,
     reason: Refused,
 ) {
-    let is_sse = head.kind != HandshakeKind::WebSocket;
-    let Some(stage) = edge.engine.handshakes.find_stage(&head.host, &head.path, hub, is_sse) else {
-        return;
-    };
+    let handshakes = &edge.engine.handshakes;
+    let Some(stage) = handshakes.find_stage(address) else { return };
 
-    let is_blocked = || edge.engine.handshakes.check_address(&stage, client.ip).is_err();
+    let is_blocked = || handshakes.bans.check_address(&stage, client.ip).is_err();
     let cause = match reason {
         // A blocked client that floods the node must not make its stage fail.
         Refused::TooFast
@@ -79,4 +75,23 @@ pub(super) fn record(
     let error = format!("{cause}: from {}", client.ip);
     let end = HandshakeEnd::NodeUnavailable;
     stage.on_handshake_failed(client, end, FailureReason::Unavailable, &error);
+}
+
+/// Records a client that is rejected with `status` after its credentials were accepted.
+pub(super) fn record_late(stage: &Stage, client: Newcomer<'_>, reason: Refused, status: u16) {
+    let metrics = &stage.metrics;
+    match reason {
+        Refused::ByBackend if status < 500 => metrics.on_backend_rejected(client, status),
+        Refused::ByBackend | Refused::BackendFailed => {
+            metrics.on_handshake(client, HandshakeOutcome::BackendFailed);
+        }
+        Refused::Revoked => metrics.on_handshake(client, HandshakeOutcome::Revoked),
+        Refused::Blocked => metrics.on_handshake(client, HandshakeOutcome::Blocked),
+        Refused::Parameters => metrics.on_handshake(client, HandshakeOutcome::Parameters),
+        _ => {
+            metrics.on_handshake(client, HandshakeOutcome::Unavailable);
+            let error = "the connection was closed during its handshake, or could not be set up";
+            stage.on_failure(Some("$connect"), FailureReason::Unavailable, error);
+        }
+    }
 }
