@@ -1,15 +1,15 @@
 //! The networks by which limits, operators and bans group the addresses of clients.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::str::FromStr;
 
-/// An IP network: a prefix length, and an address whose bits after the prefix are zero.
+use ipnet::IpNet;
+
+/// An IP network with only one form: the bits after its prefix are zero, and an IPv4 address is
+/// never mapped to IPv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Network {
-    address: IpAddr,
-    prefix_length: u8,
-}
+pub struct Network(IpNet);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("must be an IP address, or a network such as 192.0.2.0/24")]
@@ -32,42 +32,29 @@ impl Network {
     /// `ipv6_length` must be more than 32.
     fn within(address: IpAddr, ipv6_length: u8) -> Network {
         // An IPv4 address is shorter than `ipv6_length`, so `around` returns `None` for it.
-        let ipv4 = Network { address: address.to_canonical(), prefix_length: 32 };
-        Network::around(address, ipv6_length).unwrap_or(ipv4)
+        Network::around(address, ipv6_length).unwrap_or(Network(address.to_canonical().into()))
     }
 
     pub fn prefix_length(self) -> u8 {
-        self.prefix_length
+        self.0.prefix_len()
     }
 
     /// Formats the network like `Display`, but omits the prefix length of a single IPv4 address.
     pub fn name(self) -> String {
-        if self.address.is_ipv4() && self.prefix_length == 32 {
-            self.address.to_string()
-        } else {
-            self.to_string()
+        match self.0 {
+            IpNet::V4(network) if network.prefix_len() == 32 => network.addr().to_string(),
+            network => network.to_string(),
         }
     }
 
     pub fn contains(self, address: IpAddr) -> bool {
-        Network::around(address, self.prefix_length) == Some(self)
+        self.0.contains(&address.to_canonical())
     }
 
     /// Returns the network with this prefix length that contains `address`, or `None` if the
     /// address is shorter than the prefix.
     pub fn around(address: IpAddr, prefix_length: u8) -> Option<Network> {
-        let length = u32::from(prefix_length);
-        let address = match address.to_canonical() {
-            IpAddr::V4(ip) => {
-                let mask = u32::MAX.unbounded_shl(Ipv4Addr::BITS.checked_sub(length)?);
-                IpAddr::from(Ipv4Addr::from_bits(ip.to_bits() & mask))
-            }
-            IpAddr::V6(ip) => {
-                let mask = u128::MAX.unbounded_shl(Ipv6Addr::BITS.checked_sub(length)?);
-                IpAddr::from(Ipv6Addr::from_bits(ip.to_bits() & mask))
-            }
-        };
-        Some(Network { address, prefix_length })
+        Some(Network(IpNet::new(address.to_canonical(), prefix_length).ok()?.trunc()))
     }
 }
 
@@ -75,20 +62,16 @@ impl FromStr for Network {
     type Err = NotANetwork;
 
     fn from_str(text: &str) -> Result<Network, NotANetwork> {
-        let mut parts = text.splitn(2, '/');
-        let address = parts.next().and_then(|address| address.parse::<IpAddr>().ok());
-        let address = address.ok_or(NotANetwork)?;
-        let address_bits = if address.to_canonical().is_ipv4() { 32 } else { 128 };
-        let length = match parts.next() {
-            Some(length) => length.parse().map_err(|_| NotANetwork)?,
-            None => address_bits,
-        };
-        Network::around(address, length).ok_or(NotANetwork)
+        if let Ok(address) = text.parse::<IpAddr>() {
+            return Ok(Network(address.to_canonical().into()));
+        }
+        let network: IpNet = text.parse().map_err(|_| NotANetwork)?;
+        Network::around(network.addr(), network.prefix_len()).ok_or(NotANetwork)
     }
 }
 
 impl fmt::Display for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix_length)
+        write!(f, "{}", self.0)
     }
 }

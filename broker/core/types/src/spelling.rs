@@ -10,16 +10,6 @@
 /// errors.
 const LONG_NAME_LETTERS: usize = 8;
 
-/// A summary of a name: its length and the set of its letters. Most names differ in these, which is
-/// cheaper to check than their edit distance.
-struct NameOutline {
-    /// The number of letters and digits.
-    letters: usize,
-    /// The set of the letters and digits, each as the bit of its code modulo 64. Characters that
-    /// share a bit only make the lower bound of the edit distance smaller, so it stays valid.
-    set: u64,
-}
-
 /// Whether the names differ by at most one edit, apart from case and separators.
 pub fn is_near(given: &str, expected: &str) -> bool {
     is_within(given, expected, 1)
@@ -44,8 +34,12 @@ pub fn is_restriction(given: &str) -> bool {
 
 /// Whether the names differ by at most `edits_max` edits, apart from case and separators.
 fn is_within(given: &str, expected: &str, edits_max: usize) -> bool {
-    // Try the cheap lower bound first, because `given` may be very long.
-    if NameOutline::from_name(given).edits_min(&NameOutline::from_name(expected)) > edits_max {
+    // strsim allocates, and `given` may be very long. So first rule out most names: each missing
+    // or surplus letter takes an edit, and so does each letter that `expected` lacks.
+    let mut foreign = letters(given).filter(|&one| letters(expected).all(|other| one != other));
+    if letters(given).count().abs_diff(letters(expected).count()) > edits_max
+        || foreign.nth(edits_max).is_some()
+    {
         return false;
     }
 
@@ -59,25 +53,6 @@ fn letters(name: &str) -> impl Iterator<Item = char> {
     name.chars().filter(|c| c.is_alphanumeric()).map(|c| c.to_ascii_lowercase())
 }
 
-impl NameOutline {
-    fn from_name(name: &str) -> NameOutline {
-        let mut outline = NameOutline { letters: 0, set: 0 };
-        for letter in letters(name) {
-            outline.letters += 1;
-            outline.set |= 1 << (u32::from(letter) % u64::BITS);
-        }
-        outline
-    }
-
-    /// Returns a lower bound for the edit distance between the two names. One edit changes the
-    /// length by at most one. It also adds at most one letter to the set, and removes at most one.
-    fn edits_min(&self, other: &NameOutline) -> usize {
-        let removed = (self.set & !other.set).count_ones();
-        let added = (other.set & !self.set).count_ones();
-        self.letters.abs_diff(other.letters).max(removed.max(added) as usize)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -86,9 +61,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn outlines_never_differ_more_than_their_names(one in "[a-d1qä]{0,6}", other in "[a-d1qä]{0,6}") {
-            let edits_min = NameOutline::from_name(&one).edits_min(&NameOutline::from_name(&other));
-            prop_assert!(edits_min <= strsim::osa_distance(&one, &other));
+        fn the_shortcuts_agree_with_the_edit_distance(
+            one in "[a-d1qä]{0,6}",
+            other in "[a-d1qä]{0,6}",
+            edits_max in 1..=2usize,
+        ) {
+            let expected = strsim::osa_distance(&one, &other) <= edits_max;
+            prop_assert_eq!(is_within(&one, &other, edits_max), expected);
         }
     }
 
