@@ -202,6 +202,7 @@ impl From<TokenRejection> for ClientRejection {
                 | ClaimsError::NoUser
                 | ClaimsError::Required(_)
                 | ClaimsError::NoExpiry
+                | ClaimsError::ExpiryInMilliseconds
                 | ClaimsError::NotYetValid
                 | ClaimsError::IssuedInTheFuture => UNAUTHORIZED,
             },

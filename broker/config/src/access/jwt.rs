@@ -8,7 +8,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use hyper::Uri;
-use posthorn_auth::jwt::{Algorithm, ClaimRules, KeySet, KeySetError};
+use posthorn_auth::jwt::{Algorithm, AlgorithmFamily, ClaimRules, KeySet, KeySetError};
 use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use crate::api::stage_variables::{substitute, substitute_or_keep};
 use crate::deployed::rights::DefinitionRights;
 use crate::output::schema::Secret;
 use crate::parsing::blanks::Blank;
-use crate::parsing::error::{Fault, parse_all};
+use crate::parsing::error::Fault;
 use crate::parsing::findings::ScopedFindings;
 use crate::parsing::source::{is_deleted, text_of};
 
@@ -235,7 +235,13 @@ impl RawJwt {
         match self.algorithms.as_deref() {
             None => Ok(Vec::new()),
             Some([]) => Err(Fault::new(setting, "must have at least one entry")),
-            Some(names) => parse_all(&setting, names),
+            Some(names) => {
+                let message = "unknown algorithm: use RS256, RS384, RS512, PS256, PS384, PS512, \
+                               ES256, ES384, EdDSA, HS256, HS384 or HS512";
+                let unknown = |index| Fault::new(format!("{setting}[{index}]"), message);
+                let names = names.iter().enumerate();
+                names.map(|(index, name)| name.parse().map_err(|_| unknown(index))).collect()
+            }
         }
     }
 
@@ -298,7 +304,7 @@ impl RawJwt {
         // Keys from a URL cannot be for HMAC, because an issuer publishes no secrets.
         let has_key = |algorithm: &Algorithm| match &file_keys {
             Some(keys) => keys.has_key_for(*algorithm),
-            None => !matches!(algorithm, Algorithm::Hs(_)),
+            None => algorithm.family() != AlgorithmFamily::Hmac,
         };
         if !algorithms.is_empty() && !algorithms.iter().any(has_key) {
             let message =

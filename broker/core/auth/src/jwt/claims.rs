@@ -19,6 +19,9 @@ use crate::jwt::members::{self, RawClaims, seconds, string, strings, text, value
 use crate::jwt::membership::{GroupRules, Membership};
 use crate::jwt::{Algorithm, Mismatch, TokenError};
 
+/// An `exp` from this value on is in milliseconds: it is in 2001 then, but in 33658 as seconds.
+const MILLISECONDS_MIN: u64 = 1_000_000_000_000;
+
 /// The claims of a token with a valid signature.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Claims {
@@ -80,6 +83,8 @@ pub enum ClaimsError {
     Required(String),
     #[error("the token has no expiry time")]
     NoExpiry,
+    #[error("the token's `exp` is in milliseconds or too large: write it in seconds since 1970")]
+    ExpiryInMilliseconds,
     #[error("the token has expired")]
     Expired,
     #[error("the token is not valid yet")]
@@ -185,6 +190,9 @@ impl Claims {
     pub fn check_times(&self, leeway_s: u64, now_s: u64) -> Result<(), ClaimsError> {
         let latest_issuer_now_s = now_s.saturating_add(leeway_s);
         let expires_at_s = self.expires_at_s.ok_or(ClaimsError::NoExpiry)?;
+        if expires_at_s >= MILLISECONDS_MIN {
+            return Err(ClaimsError::ExpiryInMilliseconds);
+        }
         if now_s >= expires_at_s.saturating_add(leeway_s) {
             return Err(ClaimsError::Expired);
         }

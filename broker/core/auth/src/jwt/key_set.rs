@@ -3,18 +3,12 @@
 //! Unsupported keys in a JWK Set are skipped, as section 5 of the RFC requires: an issuer may have
 //! keys for other purposes.
 
-use std::fmt;
-use std::ops::RangeInclusive;
-
-use aws_lc_rs::hmac;
-use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jsonwebtoken::{Algorithm, AlgorithmFamily, crypto};
 use posthorn_types::json::tree::JsonTree;
 use serde::Deserialize;
 
-use crate::jwt::public_keys::{PublicKey, UNCOMPRESSED};
-use crate::jwt::{Algorithm, TokenError};
+use crate::jwt::key::{VerificationKey, decode};
+use crate::jwt::{TokenError, UnverifiedToken};
 
 /// The maximum size of a JWK Set. A longer one is rejected before it is parsed.
 pub const KEY_SET_BYTES_MAX: usize = 256 * 1024;
@@ -22,8 +16,6 @@ pub const KEY_SET_BYTES_MAX: usize = 256 * 1024;
 pub const KEYS_MAX: usize = 100;
 /// The minimum length of a secret, which is that for HS256 (RFC 7518 section 3.2).
 const SECRET_BYTES_MIN: usize = 32;
-/// The accepted sizes of an RSA modulus.
-const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
 
 /// The keys that may sign the tokens of one issuer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -53,39 +45,9 @@ pub enum KeySetError {
     NotASecret,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct VerificationKey {
-    id: Option<String>,
-    /// The only algorithm that may be used with the key, if the issuer specifies one.
-    algorithm: Option<Algorithm>,
-    material: KeyMaterial,
-}
-
-#[derive(Clone, PartialEq, Eq)]
-enum KeyMaterial {
-    Public(PublicKey),
-    Secret(Vec<u8>),
-}
-
 #[derive(Deserialize)]
 struct RawKeySet {
     keys: Vec<JsonTree>,
-}
-
-/// A JSON Web Key, with the members of RFC 7517 and RFC 7518.
-#[derive(Deserialize)]
-struct RawKey {
-    kty: String,
-    kid: Option<String>,
-    alg: Option<String>,
-    #[serde(rename = "use")]
-    purpose: Option<String>,
-    key_ops: Option<Vec<String>>,
-    crv: Option<String>,
-    n: Option<String>,
-    e: Option<String>,
-    x: Option<String>,
-    y: Option<String>,
 }
 
 impl KeySet {
@@ -103,7 +65,7 @@ impl KeySet {
 
         let well_formed =
             raw_keys.into_iter().filter_map(|JsonTree(key)| serde_json::from_value(key).ok());
-        let keys: Vec<_> = well_formed.filter_map(VerificationKey::parse).collect();
+        let keys: Vec<_> = well_formed.filter_map(VerificationKey::from_jwk).collect();
         let skipped = count - keys.len();
         Ok(KeySet { keys, skipped, ignores_ids: false })
     }
@@ -112,9 +74,9 @@ impl KeySet {
     pub fn of_pem(text: &[u8]) -> Result<KeySet, KeySetError> {
         let blocks = pem::parse_many(text).map_err(|_| KeySetError::NotPem)?;
         let keys: Option<Vec<_>> =
-            blocks.iter().map(|block| PublicKey::from_der(block.contents())).collect();
+            blocks.iter().map(|block| VerificationKey::from_der(block.contents())).collect();
         let keys = keys.filter(|keys| !keys.is_empty()).ok_or(KeySetError::NotPem)?;
-        Ok(KeySet::unnamed(keys.into_iter().map(KeyMaterial::Public)))
+        Ok(KeySet { keys, skipped: 0, ignores_ids: true })
     }
 
     /// Creates a set with one shared secret. Rejects the usual forms of public keys, because anyone
@@ -128,24 +90,16 @@ impl KeySet {
             ["-----BEGIN", r#""kty""#, "ssh-rsa ", "ssh-ed25519 ", "ecdsa-sha2-"];
         if key_pair_markers.iter().any(|marker| text.contains(marker))
             || decoded.starts_with(b"-----BEGIN")
-            || PublicKey::from_der(&decoded).is_some()
+            || VerificationKey::from_der(&decoded).is_some()
         {
             return Err(KeySetError::NotASecret);
         }
-        if secret.len() < SECRET_BYTES_MIN {
-            return Err(KeySetError::ShortSecret);
+        match VerificationKey::from_secret(secret) {
+            Some(key) if secret.len() >= SECRET_BYTES_MIN => {
+                Ok(KeySet { keys: vec![key], skipped: 0, ignores_ids: true })
+            }
+            _ => Err(KeySetError::ShortSecret),
         }
-        Ok(KeySet::unnamed([KeyMaterial::Secret(secret.to_vec())]))
-    }
-
-    /// Creates a set of keys that have no IDs.
-    fn unnamed(keys: impl IntoIterator<Item = KeyMaterial>) -> KeySet {
-        let keys = keys.into_iter().map(|material| VerificationKey {
-            id: None,
-            algorithm: None,
-            material,
-        });
-        KeySet { keys: keys.collect(), skipped: 0, ignores_ids: true }
     }
 
     /// Returns the number of usable keys and of skipped ones, for the log.
@@ -155,7 +109,7 @@ impl KeySet {
 
     /// Whether one of the keys is for this algorithm.
     pub fn has_key_for(&self, algorithm: Algorithm) -> bool {
-        self.keys.iter().any(|key| key.fits(algorithm))
+        self.keys.iter().any(|key| key.algorithms.contains(&algorithm))
     }
 
     /// Returns a warning if an RSA key has an unusable size, or if a secret is too short for the
@@ -168,11 +122,11 @@ impl KeySet {
         }
 
         // A secret needs as many bytes as the largest configured hash (RFC 7518 section 3.2).
-        let KeyMaterial::Secret(secret) = &self.keys.first()?.material else { return None };
-        let largest_hash = [hmac::HMAC_SHA512, hmac::HMAC_SHA384]
+        let key = self.keys.first()?;
+        let (_, needed) = [(Algorithm::HS512, 64), (Algorithm::HS384, 48)]
             .into_iter()
-            .find(|hash| algorithms.contains(&Algorithm::Hs(*hash)))?;
-        let needed = largest_hash.digest_algorithm().output_len();
+            .find(|(hmac, _)| algorithms.contains(hmac) && key.algorithms.contains(hmac))?;
+        let secret = key.material.try_get_as_bytes().ok()?;
         if secret.len() >= needed {
             return None;
         }
@@ -183,184 +137,38 @@ impl KeySet {
         ))
     }
 
-    /// Returns the keys that may have signed a token with this key ID and algorithm. Fails if there
-    /// are none.
-    pub(super) fn find(
+    /// Checks that one of the keys for this algorithm has signed the token.
+    pub(super) fn check_signature(
         &self,
-        id: Option<&str>,
+        token: &UnverifiedToken<'_>,
         algorithm: Algorithm,
-    ) -> Result<Vec<&VerificationKey>, TokenError> {
-        let matches_id =
-            |key: &&VerificationKey| self.ignores_ids || id.is_none() || key.id.as_deref() == id;
-        let (fitting, of_other_algorithms): (Vec<_>, _) =
-            self.keys.iter().filter(matches_id).partition(|key| key.fits(algorithm));
-        if !fitting.is_empty() {
-            return Ok(fitting);
+    ) -> Result<(), TokenError> {
+        let id = &token.header.kid;
+        let mut named =
+            self.keys.iter().filter(|key| self.ignores_ids || id.is_none() || key.id == *id);
+        let mut fitting = named.clone().filter(|key| key.algorithms.contains(&algorithm));
+        for key in fitting.clone() {
+            match crypto::verify(token.signature, token.signed, &key.material, algorithm) {
+                Ok(true) => return Ok(()),
+                Ok(false) => (),
+                // The key fits the algorithm, so the signature is not base64url.
+                Err(_) => return Err(TokenError::Malformed),
+            }
         }
 
         // Choose the error. Only `UnknownKey` makes the caller fetch the issuer's keys again. A
         // fetch cannot help with HMAC, with keys that have no IDs, or if the token's key ID is
         // already known.
-        if let Algorithm::Hs(_) = algorithm {
+        if fitting.clone().any(|key| key.unusable_rsa_bits().is_none()) {
+            Err(TokenError::Signature)
+        } else if fitting.next().is_some() {
+            Err(TokenError::KeySize)
+        } else if algorithm.family() == AlgorithmFamily::Hmac {
             Err(TokenError::Algorithm)
-        } else if self.ignores_ids || (id.is_some() && !of_other_algorithms.is_empty()) {
+        } else if self.ignores_ids || (id.is_some() && named.next().is_some()) {
             Err(TokenError::KeyMismatch)
         } else {
             Err(TokenError::UnknownKey)
         }
     }
-}
-
-impl fmt::Debug for KeyMaterial {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Material").finish_non_exhaustive()
-    }
-}
-
-impl VerificationKey {
-    /// Converts a JSON Web Key. Returns `None` if it is unsupported, or is not for verifying
-    /// signatures.
-    fn parse(raw: RawKey) -> Option<VerificationKey> {
-        let RawKey { kty, kid, alg, purpose, key_ops, crv, n, e, x, y } = raw;
-        let is_for_signatures = purpose.is_none_or(|purpose| purpose == "sig")
-            && key_ops
-                .is_none_or(|operations| operations.iter().any(|operation| operation == "verify"));
-        if !is_for_signatures {
-            return None;
-        }
-
-        // An unsupported algorithm must not be treated like a missing one.
-        let algorithm = match alg {
-            Some(name) => Some(Algorithm::named(&name)?),
-            None => None,
-        };
-        let material = match (&*kty, crv.as_deref()) {
-            ("RSA", _) => PublicKey::Rsa {
-                modulus: decode_unsigned_integer(&n?)?,
-                exponent: decode_unsigned_integer(&e?)?,
-            },
-            ("EC", Some("P-256")) => PublicKey::P256(point(&x?, &y?, 32)?),
-            ("EC", Some("P-384")) => PublicKey::P384(point(&x?, &y?, 48)?),
-            ("OKP", Some("Ed25519")) => PublicKey::Ed25519(decode_exact(&x?, 32)?),
-            _ => return None,
-        };
-        let key =
-            VerificationKey { id: kid, algorithm: None, material: KeyMaterial::Public(material) };
-        // Skip a key whose type does not fit its own `alg`.
-        if algorithm.is_some_and(|algorithm| !key.fits(algorithm)) {
-            return None;
-        }
-        Some(VerificationKey { algorithm, ..key })
-    }
-
-    /// Whether the key has the type that the algorithm needs, and is not restricted to another
-    /// algorithm.
-    fn fits(&self, algorithm: Algorithm) -> bool {
-        let has_right_type = match algorithm {
-            Algorithm::Rs256
-            | Algorithm::Rs384
-            | Algorithm::Rs512
-            | Algorithm::Ps256
-            | Algorithm::Ps384
-            | Algorithm::Ps512 => {
-                matches!(self.material, KeyMaterial::Public(PublicKey::Rsa { .. }))
-            }
-            Algorithm::Es256 => matches!(self.material, KeyMaterial::Public(PublicKey::P256(_))),
-            Algorithm::Es384 => matches!(self.material, KeyMaterial::Public(PublicKey::P384(_))),
-            Algorithm::Hs(_) => matches!(self.material, KeyMaterial::Secret(_)),
-            Algorithm::EdDsa => matches!(self.material, KeyMaterial::Public(PublicKey::Ed25519(_))),
-        };
-        has_right_type && self.algorithm.is_none_or(|allowed| allowed == algorithm)
-    }
-
-    /// Returns the size in bits if this is an RSA key that is too small or too large to verify
-    /// anything.
-    pub(super) fn unusable_rsa_bits(&self) -> Option<usize> {
-        let KeyMaterial::Public(PublicKey::Rsa { modulus, .. }) = &self.material else {
-            return None;
-        };
-        let unused_bits = modulus.first().map_or(0, |byte| byte.leading_zeros() as usize);
-        let bits = modulus.len() * 8 - unused_bits;
-        if RSA_BITS.contains(&bits) { None } else { Some(bits) }
-    }
-
-    /// Whether this key has made the signature. RSA keys with a size outside [`RSA_BITS`] are
-    /// never accepted.
-    pub(super) fn has_signed(
-        &self,
-        algorithm: Algorithm,
-        message: &[u8],
-        signature: &[u8],
-    ) -> bool {
-        if !self.fits(algorithm) {
-            return false;
-        }
-        let public = match (&self.material, algorithm) {
-            (KeyMaterial::Public(public), _) if public.has_plain_encoding() => public,
-            (KeyMaterial::Secret(secret), Algorithm::Hs(hash)) => {
-                return hmac::verify(&hmac::Key::new(hash, secret), message, signature).is_ok();
-            }
-            (KeyMaterial::Public(_) | KeyMaterial::Secret(_), _) => return false,
-        };
-        let verified = match (public, algorithm) {
-            (PublicKey::Rsa { modulus, exponent }, algorithm) => {
-                let Some(parameters) = rsa_parameters(algorithm) else { return false };
-                let key = signature::RsaPublicKeyComponents { n: modulus, e: exponent };
-                key.verify(parameters, message, signature)
-            }
-            (PublicKey::P256(point), _) => {
-                elliptic_curve_key(&signature::ECDSA_P256_SHA256_FIXED, point)
-                    .verify(message, signature)
-            }
-            (PublicKey::P384(point), _) => {
-                elliptic_curve_key(&signature::ECDSA_P384_SHA384_FIXED, point)
-                    .verify(message, signature)
-            }
-            (PublicKey::Ed25519(point), _) => {
-                elliptic_curve_key(&signature::ED25519, point).verify(message, signature)
-            }
-        };
-        verified.is_ok()
-    }
-}
-
-fn rsa_parameters(algorithm: Algorithm) -> Option<&'static signature::RsaParameters> {
-    match algorithm {
-        Algorithm::Rs256 => Some(&signature::RSA_PKCS1_2048_8192_SHA256),
-        Algorithm::Rs384 => Some(&signature::RSA_PKCS1_2048_8192_SHA384),
-        Algorithm::Rs512 => Some(&signature::RSA_PKCS1_2048_8192_SHA512),
-        Algorithm::Ps256 => Some(&signature::RSA_PSS_2048_8192_SHA256),
-        Algorithm::Ps384 => Some(&signature::RSA_PSS_2048_8192_SHA384),
-        Algorithm::Ps512 => Some(&signature::RSA_PSS_2048_8192_SHA512),
-        Algorithm::Es256 | Algorithm::Es384 | Algorithm::EdDsa | Algorithm::Hs(_) => None,
-    }
-}
-
-fn elliptic_curve_key<'p>(
-    algorithm: &'static dyn VerificationAlgorithm,
-    point: &'p [u8],
-) -> UnparsedPublicKey<&'p [u8]> {
-    UnparsedPublicKey::new(algorithm, point)
-}
-
-/// Decodes a big-endian number, without the leading zeros that some issuers add.
-fn decode_unsigned_integer(text: &str) -> Option<Vec<u8>> {
-    let bytes = decode(text)?;
-    let start = bytes.iter().position(|byte| *byte != 0)?;
-    Some(bytes[start..].to_vec())
-}
-
-/// Builds an uncompressed point of an elliptic curve from two coordinates of `length` bytes each.
-fn point(x: &str, y: &str, length: usize) -> Option<Vec<u8>> {
-    Some([vec![UNCOMPRESSED], decode_exact(x, length)?, decode_exact(y, length)?].concat())
-}
-
-/// Decodes a value that must have exactly `length` bytes.
-fn decode_exact(text: &str, length: usize) -> Option<Vec<u8>> {
-    decode(text).filter(|bytes| bytes.len() == length)
-}
-
-/// Decodes base64url. It also accepts padding and the standard alphabet, which some issuers use.
-fn decode(text: &str) -> Option<Vec<u8>> {
-    URL_SAFE_NO_PAD.decode(text.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
 }

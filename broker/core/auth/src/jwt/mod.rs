@@ -1,4 +1,7 @@
-//! Parses JSON Web Tokens (RFC 7519), and verifies their signatures.
+//! Parses JSON Web Tokens (RFC 7519), and verifies their signatures with jsonwebtoken.
+//!
+//! That library's `decode` is not used. It reads the clock, takes only one key, and does not keep
+//! the claims as the issuer wrote them.
 //!
 //! Invariants:
 //!
@@ -11,19 +14,18 @@
 //! `changing_any_byte_invalidates_a_token`.
 
 mod claims;
+mod key;
 pub mod key_cache;
 mod key_set;
 mod members;
 mod membership;
 mod mismatch;
-mod public_keys;
-
-use std::str::FromStr;
 
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 pub use claims::{ClaimRules, Claims, ClaimsError};
+pub use jsonwebtoken::{Algorithm, AlgorithmFamily};
 pub use key_set::{KEY_SET_BYTES_MAX, KEYS_MAX, KeySet, KeySetError};
 pub use membership::GroupRules;
 pub use mismatch::Mismatch;
@@ -34,28 +36,6 @@ use crate::token_source::TokenSource;
 
 /// The maximum size of a token. A longer one is rejected before it is parsed.
 pub const TOKEN_BYTES_MAX: usize = 64 * 1024;
-
-/// The accepted algorithms of RFC 7518 section 3.1 and RFC 8037 section 3.1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Algorithm {
-    Rs256,
-    Rs384,
-    Rs512,
-    Ps256,
-    Ps384,
-    Ps512,
-    Es256,
-    Es384,
-    EdDsa,
-    /// HMAC with this hash: HS256, HS384 or HS512.
-    Hs(hmac::Algorithm),
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "unknown algorithm: use RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA, HS256, HS384 or HS512"
-)]
-pub struct NotAnAlgorithm;
 
 /// Why a token's form or signature is invalid. All of these cause a 401.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -93,31 +73,28 @@ struct Header {
     crit: Option<IgnoredAny>,
 }
 
-/// The decoded parts of a token whose signature is not verified yet.
+/// The parts of a token whose signature is not verified yet.
 struct UnverifiedToken<'t> {
     /// The encoded header and payload, which the signature covers.
     signed: &'t [u8],
     header: Header,
     payload: Vec<u8>,
-    signature: Vec<u8>,
+    /// Still in base64url.
+    signature: &'t str,
 }
 
 /// Returns the claims of a token if its signature is valid. Validate them with [`Claims::check`].
 pub fn verify(token: &str, keys: &KeySet) -> Result<Claims, TokenError> {
     let parts = UnverifiedToken::parse(token)?;
-    let algorithm = Algorithm::named(&parts.header.alg).ok_or(TokenError::Algorithm)?;
-    let candidates = keys.find(parts.header.kid.as_deref(), algorithm)?;
-    if candidates.iter().all(|key| key.unusable_rsa_bits().is_some()) {
-        return Err(TokenError::KeySize);
-    }
-    if !candidates.iter().any(|key| key.has_signed(algorithm, parts.signed, &parts.signature)) {
-        return Err(TokenError::Signature);
-    }
+    let algorithm = parts.header.alg.parse().map_err(|_| TokenError::Algorithm)?;
+    keys.check_signature(&parts, algorithm)?;
     parts.claims(algorithm)
 }
 
 /// Verifies a token that must be signed by HS256 with one of these keys. Returns the index of that
 /// key, and the claims.
+///
+/// Each HTTP call to a hub has such a token, and jsonwebtoken would prepare the key for each again.
 pub fn verify_hs256<'k>(
     token: &str,
     keys: impl IntoIterator<Item = &'k hmac::Key>,
@@ -126,9 +103,10 @@ pub fn verify_hs256<'k>(
     if parts.header.alg != "HS256" {
         return Err(TokenError::Algorithm);
     }
-    let has_signed = |key: &hmac::Key| hmac::verify(key, parts.signed, &parts.signature).is_ok();
+    let signature = decode(parts.signature)?;
+    let has_signed = |key: &hmac::Key| hmac::verify(key, parts.signed, &signature).is_ok();
     let index = keys.into_iter().position(has_signed).ok_or(TokenError::Signature)?;
-    Ok((index, parts.claims(Algorithm::Hs(hmac::HMAC_SHA256))?))
+    Ok((index, parts.claims(Algorithm::HS256)?))
 }
 
 /// Whether a token has a key ID. Without one, a wrong signature may also mean that the issuer has a
@@ -166,9 +144,7 @@ fn unverified_payload<T: serde::de::DeserializeOwned>(token: &str) -> Option<T> 
     if token.len() > TOKEN_BYTES_MAX {
         return None;
     }
-    let (_, rest) = token.split_once('.')?;
-    let (payload, _) = rest.split_once('.')?;
-    serde_json::from_slice(&decode(payload).ok()?).ok()
+    jsonwebtoken::dangerous::insecure_decode_claims(token).ok()
 }
 
 impl UnverifiedToken<'_> {
@@ -180,9 +156,9 @@ impl UnverifiedToken<'_> {
         let token = TokenSource::token_in(token).ok_or(TokenError::Malformed)?;
         let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
         let (header, payload) = signed.split_once('.').ok_or(TokenError::Malformed)?;
-        let [header, payload, signature] = [decode(header)?, decode(payload)?, decode(signature)?];
-
-        let header: Header = serde_json::from_slice(&header).map_err(|_| TokenError::Malformed)?;
+        let payload = decode(payload)?;
+        let header: Header =
+            serde_json::from_slice(&decode(header)?).map_err(|_| TokenError::Malformed)?;
         if header.crit.is_some() {
             return Err(TokenError::Critical);
         }
@@ -198,34 +174,6 @@ impl UnverifiedToken<'_> {
 
 fn decode(part: &str) -> Result<Vec<u8>, TokenError> {
     URL_SAFE_NO_PAD.decode(part).map_err(|_| TokenError::Malformed)
-}
-
-impl FromStr for Algorithm {
-    type Err = NotAnAlgorithm;
-
-    fn from_str(name: &str) -> Result<Algorithm, NotAnAlgorithm> {
-        Algorithm::named(name).ok_or(NotAnAlgorithm)
-    }
-}
-
-impl Algorithm {
-    fn named(name: &str) -> Option<Algorithm> {
-        Some(match name {
-            "RS256" => Algorithm::Rs256,
-            "RS384" => Algorithm::Rs384,
-            "RS512" => Algorithm::Rs512,
-            "PS256" => Algorithm::Ps256,
-            "PS384" => Algorithm::Ps384,
-            "PS512" => Algorithm::Ps512,
-            "ES256" => Algorithm::Es256,
-            "ES384" => Algorithm::Es384,
-            "EdDSA" => Algorithm::EdDsa,
-            "HS256" => Algorithm::Hs(hmac::HMAC_SHA256),
-            "HS384" => Algorithm::Hs(hmac::HMAC_SHA384),
-            "HS512" => Algorithm::Hs(hmac::HMAC_SHA512),
-            _ => return None,
-        })
-    }
 }
 
 #[cfg(test)]

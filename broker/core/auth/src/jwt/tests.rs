@@ -3,13 +3,18 @@
 use std::collections::BTreeSet;
 
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
 
 const KEYS: &str = include_str!("testdata/keys.json");
+/// The same keys in PEM.
+const PUBLIC_KEYS: &str = include_str!("testdata/public_keys.pem");
+const RSA_PKCS1: &str = include_str!("testdata/rsa_pkcs1.pem");
+/// The same keys in certificates, which have an empty subject and are signed with Ed25519.
+const CERTIFICATES: &str = include_str!("testdata/certificates.pem");
 /// Tokens signed by PyJWT. Each line has the name of an algorithm, a space and a token.
 const TOKENS: &str = include_str!("testdata/tokens.txt");
 /// When the tokens were issued. They are valid for an hour.
@@ -121,12 +126,91 @@ fn an_rsa_key_of_2047_bits_is_reported_as_too_short() {
 }
 
 #[test]
-fn a_key_with_a_compressed_point_verifies_nothing() {
+fn a_key_in_pem_may_have_a_compressed_point() {
     let token = include_str!("testdata/p256_token.txt").trim();
-    let plain = KeySet::of_pem(include_bytes!("testdata/p256.pem")).unwrap();
-    assert_eq!(verify(token, &plain).err(), None);
-    let compressed = KeySet::of_pem(include_bytes!("testdata/p256_compressed.pem")).unwrap();
-    assert_eq!(verify(token, &compressed), Err(TokenError::Signature));
+    for text in [include_str!("testdata/p256.pem"), include_str!("testdata/p256_compressed.pem")] {
+        assert_eq!(verify(token, &KeySet::of_pem(text.as_bytes()).unwrap()).err(), None);
+    }
+}
+
+#[test]
+fn public_keys_and_certificates_in_pem_verify_every_algorithm() {
+    for text in [PUBLIC_KEYS, CERTIFICATES] {
+        let keys = KeySet::of_pem(text.as_bytes()).unwrap();
+        assert_eq!(keys.counts(), (4, 0));
+        for (name, token) in tokens() {
+            assert_eq!(verify(token, &keys).err(), None, "{name}");
+        }
+        let symmetric = include_str!("testdata/hs256_with_public_key.txt").trim();
+        assert_eq!(verify(symmetric, &keys), Err(TokenError::Algorithm));
+    }
+
+    let rsa = KeySet::of_pem(RSA_PKCS1.as_bytes()).unwrap();
+    for (name, token) in tokens() {
+        let expected = if name.starts_with('E') { Some(TokenError::KeyMismatch) } else { None };
+        assert_eq!(verify(token, &rsa).err(), expected, "{name}");
+    }
+}
+
+#[test]
+fn private_keys_and_other_curves_in_pem_are_rejected() {
+    // X25519, Ed448, secp256k1 and P-521.
+    let mut blocks = pem::parse_many(include_str!("testdata/unsupported.pem")).unwrap();
+    blocks.push(pem::Pem::new("PRIVATE KEY", Issuer::new().0.to_pkcs8v1().unwrap().as_ref()));
+    for block in &blocks {
+        assert_eq!(KeySet::of_pem(pem::encode(block).as_bytes()), Err(KeySetError::NotPem));
+    }
+    assert_eq!(KeySet::of_pem(b"no block"), Err(KeySetError::NotPem));
+}
+
+#[test]
+fn jwks_may_have_padding_the_standard_alphabet_and_leading_zeros() {
+    let mut set: Value = serde_json::from_str(KEYS).unwrap();
+    for key in set["keys"].as_array_mut().unwrap() {
+        for (name, zeros) in [("n", 1), ("e", 1), ("x", 0), ("y", 0)] {
+            let Some(text) = key[name].as_str() else { continue };
+            let bytes = [vec![0; zeros], URL_SAFE_NO_PAD.decode(text).unwrap()].concat();
+            key[name] = json!(STANDARD.encode(bytes));
+        }
+    }
+    assert_eq!(KeySet::parse(set.to_string().as_bytes()), Ok(keys()));
+}
+
+#[test]
+fn a_secret_verifies_every_hmac_algorithm_and_no_other() {
+    let keys = KeySet::of_secret(&[b's'; 32]).unwrap();
+    let other_keys = KeySet::of_secret(&[b't'; 32]).unwrap();
+    assert_ne!(keys, other_keys);
+    for (name, hash) in
+        [("HS256", hmac::HMAC_SHA256), ("HS384", hmac::HMAC_SHA384), ("HS512", hmac::HMAC_SHA512)]
+    {
+        let signed = format!("{}.{}", encode(&json!({ "alg": name })), encode(&claims()));
+        let signature = hmac::sign(&hmac::Key::new(hash, &[b's'; 32]), signed.as_bytes());
+        let token = format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature));
+        assert_eq!(verify(&token, &keys).err(), None, "{name}");
+        assert_eq!(verify(&token, &other_keys), Err(TokenError::Signature), "{name}");
+        assert_eq!(verify(&format!("{token}="), &keys), Err(TokenError::Malformed), "{name}");
+    }
+    for (name, token) in tokens() {
+        assert_eq!(verify(token, &keys), Err(TokenError::KeyMismatch), "{name}");
+    }
+    assert_eq!(keys.weakness(&[Algorithm::HS256]), None);
+    assert!(keys.weakness(&[Algorithm::HS384]).unwrap().contains("HS384 needs 48"));
+}
+
+#[test]
+fn a_public_key_is_no_secret_and_a_jwk_set_has_no_secrets() {
+    let blocks = pem::parse_many([PUBLIC_KEYS, CERTIFICATES, RSA_PKCS1].concat()).unwrap();
+    for block in &blocks {
+        for text in [pem::encode(block), STANDARD.encode(block.contents())] {
+            assert_eq!(KeySet::of_secret(text.as_bytes()), Err(KeySetError::NotASecret), "{text}");
+        }
+    }
+    // These bytes are as many as those of a key for Ed25519.
+    assert!(KeySet::of_secret(STANDARD.encode([7; 32]).as_bytes()).is_ok());
+
+    let set = json!({ "keys": [{ "kty": "oct", "k": URL_SAFE_NO_PAD.encode([7; 32]) }] });
+    assert_eq!(KeySet::parse(set.to_string().as_bytes()).unwrap().counts(), (0, 1));
 }
 
 #[test]
@@ -191,7 +275,10 @@ fn claims_are_checked_against_the_rules() {
         ("exp", json!(now - 59), Ok(())),
         ("exp", json!(now - 60), Err(Expired)),
         ("exp", json!(1.0), Err(Expired)),
-        ("exp", json!(u64::MAX), Ok(())),
+        ("exp", json!(253_402_300_799_u64), Ok(())), // The end of the year 9999.
+        ("exp", json!((now + 3600) * 1000), Err(ExpiryInMilliseconds)),
+        ("exp", json!((now - 3600) * 1000), Err(ExpiryInMilliseconds)),
+        ("exp", json!(u64::MAX), Err(ExpiryInMilliseconds)),
         ("nbf", json!(now + 60), Ok(())),
         ("nbf", json!(now + 61), Err(NotYetValid)),
         ("iat", json!(now + 60), Ok(())),
