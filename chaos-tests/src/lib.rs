@@ -5,6 +5,7 @@
 
 pub mod all_metrics;
 pub mod audiences;
+pub mod aws_signer;
 pub mod backend;
 pub mod balancer;
 pub mod build;

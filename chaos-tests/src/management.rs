@@ -140,7 +140,7 @@ impl ManagementClient {
         let credentials =
             Credentials { access_key_id: id, secret_access_key: secret, session_token: None };
         let scope = Scope { region: "eu-west-1", service: "execute-api" };
-        sigv4::sign(&request, &credentials, &scope, now_ms)
+        crate::aws_signer::sign(&request, &credentials, &scope, now_ms)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Authorization of clients: tokens, signatures and their limits.
 
 use posthorn_auth::sigv4::{self, Credentials, Scope};
+use posthorn_chaos::aws_signer;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::{Client, HandshakeRejection};
 use posthorn_chaos::cluster::Cluster;
@@ -153,6 +154,7 @@ async fn a_valid_token_is_accepted_and_its_claims_reach_the_backend() {
         ("the client sent no token", String::new(), 401),
         ("an unknown key", format!("eyJhbGciOiJSUzI1NiIsImtpZCI6Im5ldyJ9.{rest}"), 401),
         ("the token has expired", not(json!({ "exp": now_s() - 60 })), 401),
+        ("`exp` is in milliseconds", not(json!({ "exp": now_s() * 1000 })), 401),
         ("the token is malformed", "nonsense".to_owned(), 401),
         ("the claim `exp` has the wrong type", not(json!({ "exp": null })), 401),
         ("the token is not valid yet", not(json!({ "nbf": now_s() + 60 })), 401),
@@ -373,14 +375,13 @@ const SIGNING: Signing<'_> = Signing {
 };
 
 impl Signing<'_> {
-    /// Calls `sign` with this request. An empty `host` omits the `Host` header.
+    /// Calls `sign` with this request.
     fn by<T>(
         &self,
         host: &str,
         sign: impl FnOnce(&sigv4::Request<'_>, &Credentials<'_>, &Scope<'_>, u64) -> T,
     ) -> T {
-        let host = [("host", host.as_bytes())];
-        let headers = if host[0].1.is_empty() { &[][..] } else { &host[..] };
+        let headers = &[("host", host.as_bytes())];
         let request =
             sigv4::Request { method: "GET", path: self.path, query: "a=b%20c", headers, body: &[] };
         let credentials = Credentials {
@@ -398,7 +399,7 @@ impl Signing<'_> {
         cluster: &Cluster,
     ) -> Result<(Client, HeaderMap), HandshakeRejection> {
         let host = cluster.node(0).at("edge").to_string();
-        let headers = self.by(&host, sigv4::sign);
+        let headers = self.by(&host, aws_signer::sign);
         let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, &**value)).collect();
         cluster.handshake(&format!("{}?a=b%20c", self.path), &headers).await
     }
@@ -410,7 +411,7 @@ impl Signing<'_> {
 
     fn presigned(&self, host: &str) -> String {
         self.by(host, |request, credentials, scope, now_ms| {
-            sigv4::presign(request, credentials, scope, now_ms, Some(self.expires_s))
+            aws_signer::presign(request, credentials, scope, now_ms, self.expires_s)
         })
     }
 }
@@ -526,7 +527,7 @@ async fn invalid_signatures_are_rejected_with_the_errors_of_aws() {
     );
     Signing { expires_s: 3600, ..late }.in_query(&cluster).await.unwrap();
 
-    let path = format!("/dev?{}", SIGNING.presigned(""));
+    let path = format!("/dev?{}", SIGNING.presigned("any")).replace("Headers=host", "Headers=");
     let refused = cluster.handshake(&path, &[]).await.err().unwrap();
     assert!(reported(&refused).2.starts_with("'Host' or ':authority' must be"), "{refused:?}");
     let host = cluster.node(0).at("edge").to_string();

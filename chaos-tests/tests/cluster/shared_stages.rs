@@ -2,6 +2,7 @@
 
 use posthorn_auth::hash::Sha256;
 use posthorn_auth::sigv4::{self, Credentials, Scope};
+use posthorn_chaos::aws_signer;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, ECHO_API};
 use posthorn_chaos::eventually;
@@ -174,9 +175,9 @@ async fn signed_statuses(cluster: &Cluster, key: &Credentials<'_>, service: &str
     let request =
         sigv4::Request { method: "GET", path: &path, query: "", headers: &headers, body: b"" };
     let scope = Scope { region: "us-east-1", service };
-    let signature = sigv4::sign(&request, key, &scope, now_ms());
+    let signature = aws_signer::sign(&request, key, &scope, now_ms());
     let signature: Vec<_> = signature.iter().map(|(name, value)| (*name, value.as_str())).collect();
-    let query = sigv4::presign(&request, key, &scope, now_ms(), Some(60));
+    let query = aws_signer::presign(&request, key, &scope, now_ms(), 60);
     let caller = ManagementClient::new(address);
     let in_headers = caller.call("GET", &path, &signature, b"").await;
     let in_query = caller.get(&format!("{path}?{query}")).await;

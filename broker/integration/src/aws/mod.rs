@@ -105,7 +105,7 @@ impl AwsClient {
                 headers: &headers,
                 body: &body,
             };
-            signature = sigv4::sign_with(&self.day_keys, &to_sign, credentials, &scope, epoch_ms());
+            signature = sigv4::sign(&self.day_keys, &to_sign, credentials, &scope, epoch_ms());
         }
 
         let mut request = Request::builder().method(method).uri(&uri);

@@ -1,6 +1,7 @@
 //! A revocation covers each kind of credential.
 
 use posthorn_auth::sigv4::{self, Credentials, Scope};
+use posthorn_chaos::aws_signer;
 use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::lambda::allowed;
@@ -28,7 +29,7 @@ async fn a_revocation_rejects_the_urls_that_were_signed_before() {
     let key =
         Credentials { access_key_id: "AKIDADA", secret_access_key: SECRET, session_token: None };
     let scope = Scope { region: "us-east-1", service: "execute-api" };
-    let sign = || format!("/dev?{}", sigv4::presign(&request, &key, &scope, now_ms(), Some(600)));
+    let sign = || format!("/dev?{}", aws_signer::presign(&request, &key, &scope, now_ms(), 600));
 
     assert_revoked(&cluster, &sign()).await;
     cluster.handshake(&sign(), &[]).await.unwrap();

@@ -124,7 +124,7 @@ fn put_header(line: &mut Vec<u8>, request: &Request<'_>, name: &str) {
 }
 
 /// Percent-encodes everything except letters, digits and `-._~` (RFC 3986 section 2).
-pub(super) fn encode(bytes: &[u8]) -> String {
+fn encode(bytes: &[u8]) -> String {
     let mut encoded = String::with_capacity(bytes.len());
     put_encoded(&mut encoded, bytes);
     encoded

@@ -21,7 +21,7 @@ use std::fmt;
 
 pub use day_keys::DayKeys;
 pub use error::{IncompleteSignature, MissingParts, SignatureSource, VerifyError};
-pub use sign::{presign, sign, sign_with};
+pub use sign::sign;
 pub use verify::{
     CheckedHead, SignatureRequirements, UnsignedPayload, VerifiedSigner, check_head, signed_at_s,
     verify,

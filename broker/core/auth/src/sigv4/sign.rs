@@ -1,26 +1,19 @@
-//! Signs requests with AWS Signature Version 4, either in headers or as a presigned URL. The parent
-//! module shows the formula.
+//! Signs requests with AWS Signature Version 4. The parent module shows the formula.
+//!
+//! aws-sigv4 derives the signing key again for each request, and a node may sign one for each
+//! message of a client. This signer shares the cached keys and the canonical request with the
+//! verifier. Tests sign with aws-sigv4, and compare the two.
 
 use aws_lc_rs::hmac;
 use posthorn_types::hash::Sha256;
 use posthorn_types::timestamps::{BasicDay, BasicTime};
 
-use crate::sigv4::canonical::{self, CanonicalOptions, PathEncoding, encode};
+use crate::sigv4::canonical::{self, CanonicalOptions, PathEncoding};
 use crate::sigv4::{ALGORITHM, Credentials, DayKeys, Request, Scope, TERMINATOR};
 
 /// Signs a request, and returns the headers to add to it. All headers that it already has are
 /// signed.
 pub fn sign(
-    request: &Request<'_>,
-    credentials: &Credentials<'_>,
-    scope: &Scope<'_>,
-    now_ms: u64,
-) -> Vec<(&'static str, String)> {
-    sign_with(&DayKeys::default(), request, credentials, scope, now_ms)
-}
-
-/// Like [`sign`], but caches the signing key in `keys`. Use it to sign many requests.
-pub fn sign_with(
     keys: &DayKeys,
     request: &Request<'_>,
     credentials: &Credentials<'_>,
@@ -35,7 +28,10 @@ pub fn sign_with(
 
     let mut headers = request.headers.to_vec();
     headers.extend(added.iter().map(|(name, value)| (*name, value.as_bytes())));
-    let signed_headers = sorted_header_names(&headers);
+    let mut signed_headers: Vec<_> =
+        headers.iter().map(|(name, _)| name.to_ascii_lowercase()).collect();
+    signed_headers.sort();
+    signed_headers.dedup();
     let options = CanonicalOptions {
         path_encoding: PathEncoding::Again,
         query_without: None,
@@ -43,7 +39,10 @@ pub fn sign_with(
         payload_hash: &Sha256::digest(request.body).to_string(),
     };
     let canonical = canonical::hash(&Request { headers: &headers, ..*request }, &options);
-    let signature = signature(keys, credentials, scope, time, canonical);
+    let key = keys.get(credentials.secret_access_key, scope, time);
+    let tag = hmac::sign(&key, string_to_sign(scope, time, canonical).as_bytes());
+    let mut signature = Sha256([0; 32]);
+    signature.0.copy_from_slice(tag.as_ref());
 
     let authorization = format!(
         "{ALGORITHM} Credential={}/{}, SignedHeaders={}, Signature={signature}",
@@ -53,70 +52,6 @@ pub fn sign_with(
     );
     added.push(("authorization", authorization));
     added
-}
-
-/// Returns the query of a presigned URL: the query of the request, followed by the signature's
-/// parameters. All headers of the request are signed, so users of the URL must send them. Usually
-/// this is only `host`.
-pub fn presign(
-    request: &Request<'_>,
-    credentials: &Credentials<'_>,
-    scope: &Scope<'_>,
-    now_ms: u64,
-    expires_s: Option<u32>,
-) -> String {
-    let time = BasicTime(now_ms);
-    let signed_headers = sorted_header_names(request.headers);
-    let credential = format!("{}/{}", credentials.access_key_id, scope_text(scope, time));
-
-    let mut query = String::from(request.query);
-    let mut append_parameter = |name: &str, value: &str| {
-        let separator = if query.is_empty() { "" } else { "&" };
-        query.push_str(&format!("{separator}{name}={}", encode(value.as_bytes())));
-    };
-    append_parameter("X-Amz-Algorithm", ALGORITHM);
-    append_parameter("X-Amz-Credential", &credential);
-    append_parameter("X-Amz-Date", &time.to_string());
-    if let Some(expires_s) = expires_s {
-        append_parameter("X-Amz-Expires", &expires_s.to_string());
-    }
-    append_parameter("X-Amz-SignedHeaders", &signed_headers.join(";"));
-    if let Some(token) = credentials.session_token {
-        append_parameter("X-Amz-Security-Token", token);
-    }
-
-    let options = CanonicalOptions {
-        path_encoding: PathEncoding::Again,
-        query_without: None,
-        signed_headers: &signed_headers,
-        payload_hash: &Sha256::digest(request.body).to_string(),
-    };
-    let canonical = canonical::hash(&Request { query: &query, ..*request }, &options);
-    let signature = signature(&DayKeys::default(), credentials, scope, time, canonical);
-    format!("{query}&X-Amz-Signature={signature}")
-}
-
-/// Returns the headers' names in lower case, sorted and without duplicates.
-fn sorted_header_names(headers: &[(&str, &[u8])]) -> Vec<String> {
-    let mut names: Vec<_> = headers.iter().map(|(name, _)| name.to_ascii_lowercase()).collect();
-    names.sort();
-    names.dedup();
-    names
-}
-
-/// Computes the signature from `canonical`, the hash of the canonical request.
-fn signature(
-    keys: &DayKeys,
-    credentials: &Credentials<'_>,
-    scope: &Scope<'_>,
-    time: BasicTime,
-    canonical: Sha256,
-) -> Sha256 {
-    let key = keys.get(credentials.secret_access_key, scope, time);
-    let tag = hmac::sign(&key, string_to_sign(scope, time, canonical).as_bytes());
-    let mut signature = [0; 32];
-    signature.copy_from_slice(tag.as_ref());
-    Sha256(signature)
 }
 
 /// Returns the text that the signature is an HMAC of. `canonical` is the hash of the canonical

@@ -1,6 +1,12 @@
-//! Tests signing and verification against the signatures that AWS publishes, those of its SDK for
-//! Python, and our own.
+//! Tests signing and verification against the signatures that AWS publishes, and those of its SDKs
+//! for Python and Rust.
 
+use std::time::{Duration, UNIX_EPOCH};
+
+use aws_sigv4::http_request::{
+    self, SignableBody, SignableRequest, SignatureLocation, SigningInstructions, SigningSettings,
+};
+use aws_sigv4::sign::v4::SigningParams;
 use posthorn_types::timestamps::BasicTime;
 use proptest::prelude::*;
 
@@ -107,7 +113,7 @@ fn a_body_is_signed_as_in_the_published_test_suite() {
 fn a_session_token_is_signed_as_in_the_published_test_suite() {
     let request = Request { method: "GET", path: "/", query: "", headers: &[HOST], body: b"" };
     let credentials = Credentials { session_token: Some(TOKEN), ..KEY };
-    let added = sign(&request, &credentials, &SUITE_SCOPE, ms(SUITE_TIME));
+    let added = sign(&DayKeys::default(), &request, &credentials, &SUITE_SCOPE, ms(SUITE_TIME));
     let authorization = "AWS4-HMAC-SHA256 \
         Credential=AKIDEXAMPLE/20150830/us-east-1/service/aws4_request, \
         SignedHeaders=host;x-amz-date;x-amz-security-token, \
@@ -135,7 +141,7 @@ fn calls_of_lambda_are_signed_as_by_the_sdk() {
         body: b"{}",
     };
     let scope = Scope { region: "eu-central-1", service: "lambda" };
-    let added = sign(&request, &KEY, &scope, ms(SDK_TIME));
+    let added = sign(&DayKeys::default(), &request, &KEY, &scope, ms(SDK_TIME));
     let expected = "c1a87c272bb95fd4010d18654cb9dd0f0ba6635be5ce233c9f94a4e448c81cbb";
     assert_eq!(signature_of(&added), expected);
 }
@@ -159,7 +165,7 @@ fn random_requests_are_signed_as_by_the_sdk() {
             body: &bytes(text("body")),
         };
         let credentials = Credentials { session_token: case["token"].as_str(), ..KEY };
-        let added = sign(&request, &credentials, &scope, ms(SDK_TIME));
+        let added = sign(&DayKeys::default(), &request, &credentials, &scope, ms(SDK_TIME));
         assert_eq!(signature_of(&added), text("signature"), "{line}");
     }
 }
@@ -212,15 +218,10 @@ fn the_sdks_deletes_with_a_session_token_are_verified() {
 }
 
 #[test]
-fn presigned_urls_equal_those_of_the_sdk() {
+fn the_sdks_presigned_urls_are_verified() {
     let token = "AQoDYXdzEPT//////////wEXAMPLE==";
     let temporary = Credentials { session_token: Some(token), ..KEY };
-    let scope = Scope { region: "eu-central-1", service: "execute-api" };
     let headers = [("host", SDK_HOST.as_bytes())];
-    let presign = |query, credentials: &Credentials<'_>, expires_s| {
-        let request = Request { query, ..connect(&headers) };
-        presign(&request, credentials, &scope, ms(SDK_TIME), Some(expires_s))
-    };
     let plain = "room=a%20b&X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AKIDEXAMPLE%2F\
         20260925%2Feu-central-1%2Fexecute-api%2Faws4_request&X-Amz-Date=20260925T002230Z&\
         X-Amz-Expires=300&X-Amz-SignedHeaders=host&X-Amz-Signature=\
@@ -230,8 +231,6 @@ fn presigned_urls_equal_those_of_the_sdk() {
         X-Amz-Expires=60&X-Amz-SignedHeaders=host&X-Amz-Security-Token=\
         AQoDYXdzEPT%2F%2F%2F%2F%2F%2F%2F%2F%2F%2FwEXAMPLE%3D%3D&X-Amz-Signature=\
         86562d14f7135c93ef108f0b883bf6b03ffad4c70c42b87c40c699e278e7a78f";
-    assert_eq!(presign("room=a%20b", &KEY, 300), plain);
-    assert_eq!(presign("", &temporary, 60), with_token);
     assert_eq!(check(&Request { query: plain, ..connect(&headers) }), Ok(verified()));
     let request = Request { query: with_token, ..connect(&headers) };
     let verify = verify(&request, &EXPECTATION, ms(SDK_TIME), |_| Some(temporary));
@@ -240,23 +239,26 @@ fn presigned_urls_equal_those_of_the_sdk() {
 
 #[test]
 fn a_presigned_url_expires_after_its_lifetime() {
-    let scope = Scope { region: "eu-central-1", service: "execute-api" };
     let headers = [("host", SDK_HOST.as_bytes())];
     let now = ms(SDK_TIME);
-    for (expires_s, lifetime_ms) in
-        [(Some(60), 60_000), (Some(604_800), 604_800_000), (None, SKEW_MAX_MS)]
-    {
-        let query = &presign(&connect(&headers), &KEY, &scope, now, expires_s);
+    let without_lifetime = "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AKIDEXAMPLE%2F\
+        20260925%2Feu-central-1%2Fexecute-api%2Faws4_request&X-Amz-Date=20260925T002230Z&\
+        X-Amz-SignedHeaders=host&X-Amz-Signature=\
+        eaaa45711269b81a67242b668974fb4e32cdda58199f52a15df26cbae34ebdfe";
+    for (query, lifetime_ms) in [
+        (&*presigned(60), 60_000),
+        (&*presigned(604_800), 604_800_000),
+        (without_lifetime, SKEW_MAX_MS),
+    ] {
         let request = Request { query, ..connect(&headers) };
         let verify_at = |now_ms| verify(&request, &EXPECTATION, now_ms, |_| Some(KEY));
         assert_eq!(verify_at(now + lifetime_ms), Ok(verified()));
         assert_eq!(verify_at(now - SKEW_MAX_MS), Ok(verified()));
-        assert!(verify_at(now + lifetime_ms + 1).is_err(), "{expires_s:?}");
-        assert!(verify_at(now - SKEW_MAX_MS - 1).is_err(), "{expires_s:?}");
+        assert!(verify_at(now + lifetime_ms + 1).is_err(), "{query}");
+        assert!(verify_at(now - SKEW_MAX_MS - 1).is_err(), "{query}");
     }
     for expires in ["0", "604801", "-1", "+1", "1.5", "", "99999999999999999999"] {
-        let query = presign(&connect(&headers), &KEY, &scope, now, Some(77));
-        let query = &query.replace("Expires=77", &format!("Expires={expires}"));
+        let query = &presigned(77).replace("Expires=77", &format!("Expires={expires}"));
         let rejected = check(&Request { query, ..connect(&headers) });
         assert_eq!(rejected, Err(IncompleteSignature::Expires.into()), "{expires}");
     }
@@ -371,7 +373,7 @@ fn the_declared_body_hash_must_match_the_body() {
         let host = ("host", SDK_HOST.as_bytes());
         let request = Request { method: "POST", headers: &[host, declared], ..connect(&[]) };
         let scope = Scope { region: "eu-central-1", service: "execute-api" };
-        let added = sign(&request, &KEY, &scope, ms(SDK_TIME));
+        let added = sign(&DayKeys::default(), &request, &KEY, &scope, ms(SDK_TIME));
         let mut headers = vec![host, declared];
         headers.extend(added.iter().map(|(name, value)| (*name, value.as_bytes())));
         let expectation = SignatureRequirements { unsigned_payload, ..EXPECTATION };
@@ -390,29 +392,11 @@ fn the_declared_body_hash_must_match_the_body() {
 
 #[test]
 fn unsigned_bodies_are_accepted_if_configured() {
-    // Signed by hand: our own signer signs every body.
-    let names = "host;x-amz-content-sha256;x-amz-date";
-    let mut headers: Vec<(&str, &[u8])> = vec![
-        ("host", SDK_HOST.as_bytes()),
-        ("x-amz-content-sha256", b"UNSIGNED-PAYLOAD"),
-        ("x-amz-date", SDK_TIME.as_bytes()),
-    ];
-    let signed_headers: Vec<_> = names.split(';').map(str::to_owned).collect();
-    let form = canonical::CanonicalOptions {
-        path_encoding: canonical::PathEncoding::Once,
-        query_without: None,
-        signed_headers: &signed_headers,
-        payload_hash: "UNSIGNED-PAYLOAD",
-    };
-    let scope = Scope { region: "eu-central-1", service: "execute-api" };
-    let time = BasicTime(ms(SDK_TIME));
-    let canonical = canonical::hash(&connect(&headers), &form);
-    let key = DayKeys::default().get(KEY.secret_access_key, &scope, time);
-    let text = sign::string_to_sign(&scope, time, canonical);
-    let tag = aws_lc_rs::hmac::sign(&key, text.as_bytes());
-    let hex: String = tag.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    let authorization = authorization(names, &hex);
-    headers.push(("authorization", authorization.as_bytes()));
+    let mut settings = SigningSettings::default();
+    settings.payload_checksum_kind = http_request::PayloadChecksumKind::XAmzSha256;
+    let added = sign_by_sdk("GET", "/prod", SignableBody::UnsignedPayload, settings);
+    let mut headers = vec![("host", SDK_HOST.as_bytes())];
+    headers.extend(added.headers().map(|(name, value)| (name, value.as_bytes())));
     let request = Request { body: b"anything", ..connect(&headers) };
     let accepted =
         SignatureRequirements { unsigned_payload: UnsignedPayload::Accepted, ..EXPECTATION };
@@ -435,6 +419,11 @@ proptest! {
         let request =
             Request { method: "POST", path: &path, query: &query, headers: &headers, body: &body };
         prop_assert_eq!(check(&request), Ok(verified()));
+        let unsigned = Request { headers: &headers[..1], ..request };
+        let scope = Scope { region: "eu-central-1", service: "execute-api" };
+        let own = sign(&DayKeys::default(), &unsigned, &KEY, &scope, ms(SDK_TIME));
+        prop_assert_eq!(&as_headers(&own)[..], &headers[1..]);
+
         let flip = |bytes: &[u8]| {
             let mut bytes = bytes.to_vec();
             if !bytes.is_empty() {
@@ -525,11 +514,45 @@ fn authorization(names: &str, signature: &str) -> String {
 
 /// Signs a request with [`KEY`], and returns all its headers.
 fn signed(method: &str, path: &str, query: &str, body: &[u8]) -> Vec<(&'static str, String)> {
-    let host = SDK_HOST.to_owned();
-    let request = Request { method, path, query, headers: &[("host", host.as_bytes())], body };
-    let scope = Scope { region: "eu-central-1", service: "execute-api" };
-    let added = sign(&request, &KEY, &scope, ms(SDK_TIME));
-    [vec![("host", host)], added].concat()
+    let target = format!("{path}?{query}");
+    let (added, _) =
+        sign_by_sdk(method, &target, SignableBody::Bytes(body), SigningSettings::default())
+            .into_parts();
+    let added = added.iter().map(|header| (header.name(), header.value().to_owned()));
+    [("host", SDK_HOST.to_owned())].into_iter().chain(added).collect()
+}
+
+/// Returns the query of a presigned `GET /prod`.
+fn presigned(expires_s: u64) -> String {
+    let mut settings = SigningSettings::default();
+    settings.signature_location = SignatureLocation::QueryParams;
+    settings.expires_in = Some(Duration::from_secs(expires_s));
+    let added = sign_by_sdk("GET", "/prod", SignableBody::empty(), settings);
+    let pairs = added.params().iter().map(|(name, value)| format!("{name}={value}"));
+    pairs.collect::<Vec<_>>().join("&")
+}
+
+/// Signs a request to [`SDK_HOST`] with [`KEY`], using the SDK for Rust.
+fn sign_by_sdk(
+    method: &str,
+    target: &str,
+    body: SignableBody<'_>,
+    settings: SigningSettings,
+) -> SigningInstructions {
+    let Credentials { access_key_id, secret_access_key, .. } = KEY;
+    let identity =
+        aws_credential_types::Credentials::new(access_key_id, secret_access_key, None, None, "")
+            .into();
+    let parameters = SigningParams::builder()
+        .identity(&identity)
+        .region("eu-central-1")
+        .name("execute-api")
+        .time(UNIX_EPOCH + Duration::from_millis(ms(SDK_TIME)))
+        .settings(settings)
+        .build();
+    let url = format!("https://{SDK_HOST}{target}");
+    let request = SignableRequest::new(method, url, std::iter::empty(), body).unwrap();
+    http_request::sign(request, &parameters.unwrap().into()).unwrap().into_parts().0
 }
 
 fn as_headers<'a>(headers: &'a [(&'static str, String)]) -> Vec<(&'a str, &'a [u8])> {
@@ -542,7 +565,8 @@ fn suite_signature(target: &str, headers: &[(&str, &[u8])], body: &[u8]) -> Stri
     let (method, target) = target.split_once(' ').unwrap();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let request = Request { method, path, query, headers, body };
-    signature_of(&sign(&request, &KEY, &SUITE_SCOPE, ms(SUITE_TIME))).to_owned()
+    signature_of(&sign(&DayKeys::default(), &request, &KEY, &SUITE_SCOPE, ms(SUITE_TIME)))
+        .to_owned()
 }
 
 fn signature_of<'a>(added: &'a [(&'static str, String)]) -> &'a str {
