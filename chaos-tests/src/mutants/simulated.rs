@@ -70,7 +70,7 @@ pub(super) const BUGS: &[Mutant] = &[
         name: "close-clients-when-the-lease-ends",
         file: "broker/core/cluster/src/leases/run_lifecycle.rs",
         old: "self.pause(now, run);",
-        new: "self.fence(run);",
+        new: r#"self.fence(run, "its lease has ended");"#,
         caught_by: Test::Simulation,
     },
     Mutant {
@@ -163,7 +163,7 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "gone-although-a-standby-continues",
         file: "broker/core/delivery/src/posts/mod.rs",
-        old: "posts.error_for_absent(pending.request.connection)",
+        old: "posts.error_for_absent(connection)",
         new: "DeliverError::Gone",
         caught_by: Test::Simulation,
     },
@@ -211,8 +211,8 @@ pub(super) const BUGS: &[Mutant] = &[
     },
     Mutant {
         name: "copies-drop-published-messages",
-        file: "broker/core/session/src/lib.rs",
-        old: "standby.messages.on_published(now, limits, id, (frame, expires_at));",
+        file: "broker/core/session/src/kinds/copy.rs",
+        old: "standby.messages.on_published(now, limits, id, (frame, outgoing.expires_at(now)));",
         new: "",
         caught_by: Test::Simulation,
     },
@@ -368,7 +368,7 @@ pub(super) const BUGS: &[Mutant] = &[
     },
     Mutant {
         name: "ignore-the-time-to-live",
-        file: "broker/core/session/src/lib.rs",
+        file: "broker/core/session/src/messages/outgoing.rs",
         old: "|time_to_live| now + time_to_live",
         new: "|time_to_live| now + time_to_live * 100",
         caught_by: Test::Simulation,
@@ -417,7 +417,7 @@ pub(super) const BUGS: &[Mutant] = &[
     },
     Mutant {
         name: "take-over-without-the-log",
-        file: "broker/core/delivery/src/local/handle.rs",
+        file: "broker/core/delivery/src/local/handle/replication.rs",
         old: "self.local.log.catch_up(self, session);",
         new: "",
         caught_by: Test::Simulation,

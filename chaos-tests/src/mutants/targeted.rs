@@ -6,8 +6,8 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "ack-before-enqueue",
         file: "broker/core/delivery/src/local/handle.rs",
-        old: "(Some(responder), Err(error)) => out.respond(responder, Err(error)),",
-        new: "(Some(responder), Err(_)) => out.respond(responder, Ok(())),",
+        old: "out.respond(responder, Err(error));",
+        new: "out.respond(responder, Ok(()));",
         caught_by: Test::File("cluster", "outcomes::a_full_outbound_queue_rejects"),
     },
     Mutant {
@@ -68,7 +68,7 @@ pub(super) const BUGS: &[Mutant] = &[
     },
     Mutant {
         name: "reuse-id",
-        file: "broker/edge/src/handshake.rs",
+        file: "broker/edge/src/client_info.rs",
         old: "getrandom::fill(&mut bits).ok()?;",
         new: "getrandom::fill(&mut bits[..1]).ok()?;",
         caught_by: Test::Row("kill-owner"),
@@ -77,7 +77,7 @@ pub(super) const BUGS: &[Mutant] = &[
         name: "gone-without-barrier",
         file: "broker/core/delivery/src/posts/mod.rs",
         old: "Location::Nowhere => return Some((pending, WaitReason::Unknown)),",
-        new: "Location::Nowhere => pending.fail(DeliverError::Gone),",
+        new: "Location::Nowhere => pending.fail(DeliverError::Gone, \"\"),",
         caught_by: Test::File("cluster", "outcomes::a_post_can_be_retried"),
     },
     Mutant {
@@ -280,7 +280,7 @@ pub(super) const BUGS: &[Mutant] = &[
     },
     Mutant {
         name: "forward-a-post-at-a-second-node",
-        file: "broker/core/delivery/src/posts/mod.rs",
+        file: "broker/core/delivery/src/posts/moves.rs",
         old: "is_from_peer: true,",
         new: "is_from_peer: false,",
         caught_by: Test::File("simulation", "a_stream_keeps_its_order"),

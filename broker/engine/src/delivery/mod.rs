@@ -6,6 +6,7 @@
 //! futures.
 
 pub mod driver;
+mod events;
 pub mod listing;
 pub mod online;
 pub mod presence;

@@ -18,7 +18,6 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use hyper::Uri;
 use posthorn_fabric::DevAuthority;
-use posthorn_tls;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -148,8 +147,11 @@ impl AwsProxy {
         let identity = self.authority.listener(vec![host.to_owned()])?;
         let certificate = CertificateDer::from_pem_slice(identity.certificate.as_bytes())?;
         let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes())?;
-        let provider =
-            if tls::prefers_p384(hello) { tls::provider() } else { tls::provider_without_p384() };
+        let provider = if posthorn_tls::prefers_p384(hello) {
+            posthorn_tls::provider()
+        } else {
+            posthorn_tls::provider_without_p384()
+        };
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
