@@ -488,7 +488,7 @@ impl ClientPolicy {
                     login: authorizer.login_for(&claims, &context),
                     authorized: Some(context),
                     must_end_with_login: authorizer.always_closes_on_expiry(),
-                    fault: authorizer.describe_fault(&claims),
+                    fault: claims.unusable_claim_warning(authorizer.group_rules()),
                     ..AcceptedClient::default()
                 })
             }

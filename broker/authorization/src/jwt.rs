@@ -119,11 +119,6 @@ impl JwtAuthorizer {
         &self.settings.groups
     }
 
-    /// Describes, for operators, a part of the claims that has no effect.
-    pub(super) fn describe_fault(&self, claims: &Claims) -> Option<String> {
-        claims.unusable_claim_warning(self.group_rules())
-    }
-
     /// Removes the cookies that are token sources from the handshake.
     pub(super) fn remove_cookies(&self, parts: &mut HandshakeParts) {
         let cookies = self

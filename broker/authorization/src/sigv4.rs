@@ -69,33 +69,22 @@ impl SignatureAuthorizer {
 
         let user = self.principals.users.get(&principal.name);
         let signer = describe_signer(principal, user, stage, &access_key);
-        let decision = self.decide(principal, user, stage, policy_context);
-        if decision == Decision::Allowed {
-            return Ok((signer, sigv4::signed_at_s(&request)));
-        }
-
         let policy = user.and_then(|user| user.policy.as_ref());
-        let cause = policy.and_then(|policy| stage.explain_denial(policy, decision));
-        let cause = cause.map(|cause| format!("principal {}: {cause}", principal.name).into());
-        Err(SignerRejection::Denied { message: denial_message(&signer, stage, decision), cause })
-    }
-
-    /// Decides whether a signer may connect. Its IAM policy decides if it has one, and otherwise
-    /// its permission `connect`.
-    fn decide(
-        &self,
-        principal: &Principal,
-        user: Option<&UserSettings>,
-        stage: &StageIdentity,
-        policy_context: &PolicyContext<'_>,
-    ) -> Decision {
-        match user.and_then(|user| user.policy.as_ref()) {
+        // The signer's IAM policy decides if it has one, and otherwise its permission `connect`.
+        let decision = match policy {
             Some(policy) => {
                 policy.evaluate(INVOKE, &stage.connect_arn(&stage.account_id), policy_context)
             }
             None if principal.may(Verb::Connect, &stage.api_id, &stage.name) => Decision::Allowed,
             None => Decision::ImplicitlyDenied,
+        };
+        if decision == Decision::Allowed {
+            return Ok((signer, sigv4::signed_at_s(&request)));
         }
+
+        let cause = policy.and_then(|policy| stage.explain_denial(policy, decision));
+        let cause = cause.map(|cause| format!("principal {}: {cause}", principal.name).into());
+        Err(SignerRejection::Denied { message: denial_message(&signer, stage, decision), cause })
     }
 }
 

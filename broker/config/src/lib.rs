@@ -471,9 +471,7 @@ impl Config {
         node.data_dir = folder.join(node.data_dir);
         edge.tls = edge.tls.map(|tls| tls.resolve_paths(folder));
         api.tls = api.tls.map(|tls| tls.resolve_paths(folder));
-        let aws = file_findings.ok_or_report(
-            aws.validate(folder, environment).map_err(|(key, message)| Fault::new(key, message)),
-        );
+        let aws = file_findings.ok_or_report(aws.validate(folder, environment));
 
         let apis: Vec<_> = api_files.iter().flat_map(|file| &file.apis).cloned().collect();
         warn_of_principals(&raw.principals, &apis, &grants, &api, &edge, &principal_findings);

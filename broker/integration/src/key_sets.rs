@@ -25,6 +25,7 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use crate::call::call_context::Attempts;
 use crate::http::http_client::{HttpClient, USER_AGENT};
 use crate::network::egress::EgressPolicy;
 use crate::network::forward_proxy::ForwardProxy;
@@ -341,7 +342,7 @@ async fn download(
         .header("user-agent", USER_AGENT)
         .body(Full::default())
         .map_err(|error| error.to_string())?;
-    let response = client.send_with_limit(request, None, KEY_SET_BYTES_MAX).await;
+    let response = client.exchange(request, None, KEY_SET_BYTES_MAX, &Attempts::default()).await;
     let response = response.map_err(|error| error.to_string())?;
     match response.status {
         200 => Ok((response.body, cache_lifetime(&response.headers))),

@@ -88,7 +88,7 @@ pub struct Integration {
 }
 
 /// The response of an integration.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IntegrationResponse {
     pub status: u16,
     pub headers: Vec<(String, String)>,
@@ -126,17 +126,7 @@ impl IntegrationResponse {
         headers: Vec<(String, String)>,
         body: Option<Message>,
     ) -> IntegrationResponse {
-        IntegrationResponse {
-            status,
-            headers,
-            body,
-            is_templated: false,
-            data_type: None,
-            metadata: None,
-            ignored_status: None,
-            body_encoding: None,
-            reported_failure: None,
-        }
+        IntegrationResponse { status, headers, body, ..IntegrationResponse::default() }
     }
 
     /// Fails if the body has an encoding. Call it before the body is used.

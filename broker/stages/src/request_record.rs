@@ -139,11 +139,6 @@ impl<'a> RequestRecord<'a> {
         RequestRecord { cause: Some(cause), ..self }
     }
 
-    /// Sets why the client's credentials were rejected.
-    pub fn with_authorizer_error(self, authorizer_error: Option<&'a str>) -> RequestRecord<'a> {
-        RequestRecord { authorizer_error, ..self }
-    }
-
     /// Sets the span of the request. It ends with this record.
     pub fn with_span(self, span: TraceSpan) -> RequestRecord<'a> {
         RequestRecord { span, ..self }
@@ -607,7 +602,7 @@ impl Stage {
         CallOutcome { status, error, authorizer_error }: CallOutcome<'_>,
     ) {
         let record = RequestRecord::new(self, info, request, EventType::ConnectionApi);
-        let record = record.with_route(Some(route_key)).with_authorizer_error(authorizer_error);
+        let record = RequestRecord { route_key: Some(route_key), authorizer_error, ..record };
         record.end(status, error.map(|message| Failure { message, response_type: None }));
     }
 }
@@ -636,8 +631,8 @@ pub fn record_rejection(stage: &Stage, info: &ConnectionInfo, handshake: &Reject
     let record = RequestRecord::new(stage, info, *request, EventType::Connect);
     let lacks_parameters = *response_type == ResponseType::BadRequestParameters;
     let validation_error = if lacks_parameters { Some(&**message) } else { None };
-    let record = record.with_route(Some("$connect")).with_validation_error(validation_error);
-    let mut record = record.with_authorizer_error(reason.as_deref());
+    let mut record = record.with_route(Some("$connect")).with_validation_error(validation_error);
+    record.authorizer_error = reason.as_deref();
     record.cause = rejection.cause.as_deref();
     record.is_banned = matches!(rejection.label, Refused::Revoked | Refused::Blocked);
     record.end(*status, Some(Failure { message, response_type: Some(*response_type) }));

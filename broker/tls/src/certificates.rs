@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 
-use posthorn_config::node::tls::CertificateFiles;
+use posthorn_config::node::tls::{CertificateFiles, TlsSettings};
 use rustls::crypto::CryptoProvider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -28,24 +29,21 @@ pub(super) struct Certificates {
 
 impl Certificates {
     /// Reads each pair of a certificate and its key. If two certificates have the same name, the
-    /// earlier one is used. Returns `None` only if `pairs` is empty.
+    /// earlier one is used.
     pub(super) fn read(
-        pairs: &[CertificateFiles],
+        settings: &TlsSettings,
         provider: &CryptoProvider,
-    ) -> Result<Option<Certificates>, FileError> {
+    ) -> Result<Certificates, FileError> {
         let mut all = Vec::new();
         let mut by_name = BTreeMap::new();
         let mut expires_at_s: Option<u64> = None;
-        for CertificateFiles { cert_file, key_file } in pairs {
+        for CertificateFiles { cert_file, key_file } in &settings.certificates() {
             let chain = read_chain(cert_file)?;
             let key = read_key(key_file)?;
             let expiries = [expires_at_s, first_expiry(&chain)];
             expires_at_s = expiries.into_iter().flatten().min();
 
-            let unusable = |file: &std::path::Path, error| {
-                let file = file.to_owned();
-                FileError::Unusable { file, error }
-            };
+            let unusable = |file: &Path, error| FileError::Unusable { file: file.into(), error };
             let certified = CertifiedKey::from_der(chain, key, provider)
                 .map_err(|error| unusable(key_file, error))?;
             let certified = Arc::new(certified);
@@ -62,8 +60,8 @@ impl Certificates {
             all.push(certified);
         }
 
-        let default = all.first().cloned();
-        Ok(default.map(|default| Certificates { default, in_order: all, by_name, expires_at_s }))
+        // The settings always have a default certificate.
+        Ok(Certificates { default: all[0].clone(), in_order: all, by_name, expires_at_s })
     }
 
     /// Checks that `new` may replace these certificates: a certificate that is valid now must not

@@ -68,8 +68,6 @@ pub enum TlsError {
     /// The TLS library rejected our configuration. This is always a bug.
     #[error(transparent)]
     Setup(#[from] rustls::Error),
-    #[error("no certificate is configured")]
-    NoCertificate,
 }
 
 impl ServerTls {
@@ -148,8 +146,7 @@ pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
 /// Reads the files of `settings`, and builds the configurations for rustls.
 fn load_files(settings: &TlsSettings, protocols: &[&str]) -> Result<LoadedTls, TlsError> {
     let provider = provider();
-    let certificates = Certificates::read(&settings.certificates(), &provider)?;
-    let certificates = Arc::new(certificates.ok_or(TlsError::NoCertificate)?);
+    let certificates = Arc::new(Certificates::read(settings, &provider)?);
 
     let verifier = match &settings.clients {
         None => WebPkiClientVerifier::no_client_auth(),

@@ -206,37 +206,24 @@ impl Catalog {
     /// Lists the problems of all deployed stages and APIs.
     pub fn problems(&self) -> Vec<CatalogProblem> {
         let mut problems: Vec<_> = self.slots().filter_map(CatalogStage::problem).collect();
-        for (apis, kind, text) in [
-            (&self.missing, ProblemKind::Missing, "it has a grant, but no deployment"),
-            (&self.hidden, ProblemKind::Hidden, "a file with the same ID hides its deployments"),
-        ] {
-            for api in apis.iter().cloned() {
-                problems.push(CatalogProblem {
-                    api,
-                    stage: "".into(),
-                    kind,
-                    text: text.to_owned(),
-                });
-            }
+        let mut add = |api: &Arc<str>, stage: &str, kind, text: &str| {
+            let text = text.to_owned();
+            problems.push(CatalogProblem { api: api.clone(), stage: stage.into(), kind, text });
+        };
+        for api in &self.missing {
+            add(api, "", ProblemKind::Missing, "it has a grant, but no deployment");
         }
-        for FileConflict { api, file } in self.conflicts.iter().cloned() {
+        for api in &self.hidden {
+            add(api, "", ProblemKind::Hidden, "a file with the same ID hides its deployments");
+        }
+        for FileConflict { api, file } in &self.conflicts {
             let text = format!("the file {file} is rejected, because it has an API with this ID");
-            problems.push(CatalogProblem {
-                api,
-                stage: "".into(),
-                kind: ProblemKind::Conflict,
-                text,
-            });
+            add(api, "", ProblemKind::Conflict, &text);
         }
-        for [api, stage] in self.closing.iter().cloned() {
+        for [api, stage] in &self.closing {
             let text =
                 "its removal has not finished: if no `posthorn apis remove` is running, repeat it";
-            problems.push(CatalogProblem {
-                api,
-                stage,
-                kind: ProblemKind::Closing,
-                text: text.to_owned(),
-            });
+            add(api, stage, ProblemKind::Closing, text);
         }
         problems
     }

@@ -91,13 +91,7 @@ pub fn compile(
     let shared = sibling.map(|sibling| sibling.shared.clone()).unwrap_or_default();
     let api = grant.and_then(|grant| {
         let rights = DefinitionRights::Deployed { grant, aws: &config.aws };
-        let api = validate_with_shared_parts(
-            &document,
-            rights,
-            config.size.call_limits(),
-            &shared,
-            &findings,
-        )?;
+        let api = validate(&document, rights, config.size.call_limits(), &shared, &findings)?;
 
         // Validation has not given these warnings, because they need the node's configuration as
         // well as the document.
@@ -153,19 +147,10 @@ pub fn check_new(
     findings.finish(Some(())).map(drop)
 }
 
-/// Validates the API of a document, and shares nothing with other stages. Returns `None` if the
-/// document cannot be parsed, or has a setting of an earlier release that blocks a stage.
+/// Validates the API of a document. Takes the models and templates from `shared`, or else stores
+/// them there. Returns `None` if the document cannot be parsed, or has a setting of an earlier
+/// release that blocks a stage.
 pub(super) fn validate(
-    document: &Document,
-    rights: DefinitionRights<'_>,
-    call_limits: ConcurrencyLimits,
-    findings: &Findings,
-) -> Option<Api> {
-    validate_with_shared_parts(document, rights, call_limits, &OnceLock::new(), findings)
-}
-
-/// Like [`validate`], but takes the models and templates from `shared`, or else stores them there.
-fn validate_with_shared_parts(
     document: &Document,
     rights: DefinitionRights<'_>,
     call_limits: ConcurrencyLimits,

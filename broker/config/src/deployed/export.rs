@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use posthorn_base::text_file;
 use posthorn_types::timestamps::IsoTime;
@@ -128,7 +129,8 @@ impl Export {
             match Document::parse_exported(api_id, &document.to_string()) {
                 Ok((document, _)) if document.stages().contains(stage) => {
                     let limits = ConcurrencyLimits::default();
-                    let api = validate(&document.for_stage(stage), rights, limits, &findings);
+                    let document = document.for_stage(stage);
+                    let api = validate(&document, rights, limits, &OnceLock::new(), &findings);
                     if let Some(api) = api {
                         let principals = PrincipalSettings::default();
                         findings.warn_of_all(&api.ambiguity_errors(file, &principals));

@@ -82,9 +82,6 @@ pub struct AwsSettings {
     pub names_role: bool,
 }
 
-/// The key of an invalid setting, and the error message.
-type InvalidSetting = (&'static str, String);
-
 /// The environment variables that say where the credentials of a role are.
 const ROLE_VARIABLES: &[&str] = &[
     "AWS_CONFIG_FILE",
@@ -128,7 +125,7 @@ impl RawAws {
         self,
         folder: &Path,
         environment: &[(String, String)],
-    ) -> Result<AwsSettings, InvalidSetting> {
+    ) -> Result<AwsSettings, Fault> {
         let variable = |name: &str| variable(environment, name);
         let region = self.region.clone().or_else(|| variable("AWS_REGION"));
         let region = region.or_else(|| variable("AWS_DEFAULT_REGION"));
@@ -137,19 +134,17 @@ impl RawAws {
         if region.is_empty()
             || !region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         {
-            return Err((
-                "aws.region",
-                format!("invalid region `{region}`: use a name such as eu-west-1"),
-            ));
+            let message = format!("invalid region `{region}`: use a name such as eu-west-1");
+            return Err(Fault::new("aws.region", message));
         }
 
         let account_id = self.account_id.clone().unwrap_or_else(|| "0".repeat(12));
         if account_id.len() != 12 || !account_id.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Err(("aws.account_id", "must be twelve digits, in quotation marks".to_owned()));
+            return Err(Fault::new("aws.account_id", "must be twelve digits, in quotation marks"));
         }
 
         let emulator = self.endpoint.as_deref().map(api::http_uri).transpose();
-        let emulator = emulator.map_err(|message| ("aws.endpoint", message.to_owned()))?;
+        let emulator = emulator.map_err(|message| Fault::new("aws.endpoint", message))?;
         // The setting `endpoint` takes precedence over the environment's variables.
         let endpoint_for = |sdk_id| match &emulator {
             Some(emulator) => Ok(Some(emulator.clone())),
@@ -157,10 +152,9 @@ impl RawAws {
         };
         let default_lambda_endpoint = endpoint_for("LAMBDA")?;
         let lambda_endpoint = match &self.lambda_endpoint {
-            Some(url) => Some(
-                api::http_uri(url)
-                    .map_err(|message| ("aws.lambda_endpoint", message.to_owned()))?,
-            ),
+            Some(url) => {
+                Some(api::http_uri(url).map_err(|rule| Fault::new("aws.lambda_endpoint", rule))?)
+            }
             None => default_lambda_endpoint,
         };
 
@@ -189,13 +183,13 @@ impl RawAws {
         &self,
         folder: &Path,
         environment: &[(String, String)],
-    ) -> Result<Option<Credentials>, InvalidSetting> {
+    ) -> Result<Option<Credentials>, Fault> {
         let variable = |name: &str| variable(environment, name);
         let secret = match &self.secret_access_key_file {
             Some(file) => {
                 let file = folder.join(file);
                 let secret = source::text_of(&file).map_err(|error| {
-                    ("aws.secret_access_key_file", format!("{}: {error}", file.display()))
+                    Fault::new("aws.secret_access_key_file", format!("{}: {error}", file.display()))
                 })?;
                 Some(secret.trim().to_owned())
             }
@@ -203,25 +197,22 @@ impl RawAws {
         };
         let access_key_id = self.access_key_id.clone().or_else(|| variable("AWS_ACCESS_KEY_ID"));
 
-        let credentials = match (access_key_id, secret) {
-            (Some(access_key_id), Some(secret_access_key)) => Some(Credentials {
+        match (access_key_id, secret) {
+            (Some(access_key_id), Some(secret_access_key)) => Ok(Some(Credentials {
                 access_key_id,
                 secret_access_key,
                 session_token: variable("AWS_SESSION_TOKEN"),
-            }),
-            (None, None) => None,
+            })),
+            (None, None) => Ok(None),
             (Some(_), None) => {
                 let message = "needs a secret access key: set aws.secret_access_key_file or AWS_SECRET_ACCESS_KEY";
-                return Err(("aws.access_key_id", message.to_owned()));
+                Err(Fault::new("aws.access_key_id", message))
             }
             (None, Some(_)) => {
-                return Err((
-                    "aws.secret_access_key_file",
-                    "needs an access key ID: set aws.access_key_id or AWS_ACCESS_KEY_ID".to_owned(),
-                ));
+                let message = "needs an access key ID: set aws.access_key_id or AWS_ACCESS_KEY_ID";
+                Err(Fault::new("aws.secret_access_key_file", message))
             }
-        };
-        Ok(credentials)
+        }
     }
 }
 
@@ -286,12 +277,12 @@ fn functions_of(api: &Api) -> Vec<&FunctionName> {
 fn endpoint_from_environment(
     sdk_id: &str,
     environment: &[(String, String)],
-) -> Result<Option<Uri>, InvalidSetting> {
+) -> Result<Option<Uri>, Fault> {
     let names = [format!("AWS_ENDPOINT_URL_{sdk_id}"), "AWS_ENDPOINT_URL".to_owned()];
     let found = names.into_iter().find_map(|name| Some((variable(environment, &name)?, name)));
     let Some((url, name)) = found else { return Ok(None) };
-    let endpoint = api::http_uri(&url);
-    endpoint.map(Some).map_err(|rule| ("aws", format!("environment variable {name} {rule}")))
+    let fault = |rule| Fault::new("aws", format!("environment variable {name} {rule}"));
+    api::http_uri(&url).map(Some).map_err(fault)
 }
 
 /// Returns the value of an environment variable, or `None` if it is missing or empty.
@@ -329,6 +320,6 @@ mod tests {
         assert_eq!(endpoints.filter(|uri| *uri == "http://file:1").count(), SERVICES.len() + 1);
         let error = validate(RawAws::default(), &[("AWS_ENDPOINT_URL_SQS", "sqs:1")]);
         let rule = "environment variable AWS_ENDPOINT_URL_SQS must be an http or https URL";
-        assert_eq!(error, Err(("aws", rule.to_owned())));
+        assert_eq!(error, Err(Fault::new("aws", rule)));
     }
 }

@@ -74,19 +74,15 @@ impl TlsSettings {
     }
 
     /// Resolves relative paths against the configuration's folder.
-    pub(crate) fn resolve_paths(self, folder: &Path) -> TlsSettings {
-        let TlsSettings { cert_file, key_file, more_certificates, clients } = self;
-        let more = more_certificates.into_iter().map(|CertificateFiles { cert_file, key_file }| {
-            CertificateFiles { cert_file: folder.join(cert_file), key_file: folder.join(key_file) }
-        });
-        TlsSettings {
-            cert_file: folder.join(cert_file),
-            key_file: folder.join(key_file),
-            more_certificates: more.collect(),
-            clients: clients.map(|ClientTrust { ca_file, certificate }| ClientTrust {
-                ca_file: folder.join(ca_file),
-                certificate,
-            }),
+    pub(crate) fn resolve_paths(mut self, folder: &Path) -> TlsSettings {
+        let mut files = vec![&mut self.cert_file, &mut self.key_file];
+        for CertificateFiles { cert_file, key_file } in &mut self.more_certificates {
+            files.extend([cert_file, key_file]);
         }
+        files.extend(self.clients.as_mut().map(|clients| &mut clients.ca_file));
+        for file in files {
+            *file = folder.join(&*file);
+        }
+        self
     }
 }

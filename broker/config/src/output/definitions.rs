@@ -51,17 +51,12 @@ impl<'a> Changes<'a> {
         after: &'a BTreeMap<String, String>,
     ) -> Changes<'a> {
         let is_changed = |id: &&str| after.get(*id).is_some_and(|digest| *digest != before[*id]);
+        let only_in = |these: &'a BTreeMap<String, String>, others: &BTreeMap<String, String>| {
+            these.keys().map(String::as_str).filter(|id| !others.contains_key(*id)).collect()
+        };
         Changes {
-            added: after
-                .keys()
-                .filter(|id| !before.contains_key(*id))
-                .map(String::as_str)
-                .collect(),
-            removed: before
-                .keys()
-                .filter(|id| !after.contains_key(*id))
-                .map(String::as_str)
-                .collect(),
+            added: only_in(after, before),
+            removed: only_in(before, after),
             changed: before.keys().map(String::as_str).filter(is_changed).collect(),
         }
     }

@@ -4,8 +4,8 @@
 //! Settings can have attributes of our own in the schema. `x-secret` says how to mask a [`Secret`].
 //! `x-ignored` marks a setting that is accepted with a warning.
 //!
-//! Several functions walk a value and its schema together. There, `root` is the complete schema, in
-//! which each `$ref` is looked up, and `part` is the subschema that describes the current value.
+//! Several functions walk a value and its schema together. There, `part` is the subschema that
+//! describes the current value.
 
 use std::sync::LazyLock;
 
@@ -47,8 +47,8 @@ pub fn of_api_file() -> Value {
     API_FILE.clone()
 }
 
-/// Follows the `$ref` of `part`, if it has one. For an optional value, returns the alternative that
-/// is not null.
+/// Follows the `$ref` of `part` in the complete schema `root`, if it has one. For an optional
+/// value, returns the alternative that is not null.
 pub fn resolve<'s>(root: &'s Value, part: &'s Value) -> &'s Value {
     let part = match part["anyOf"].as_array().map(Vec::as_slice) {
         Some([part, null]) if null["type"] == "null" => part,
@@ -83,28 +83,21 @@ pub(crate) fn fixed_keys() -> Vec<String> {
 
 /// Masks all secrets in a configuration, and removes the settings that have no value.
 pub(crate) fn mask(config: &mut Value) {
-    let root = of_node();
     let mut hash_count = 0;
-    mask_part(&root, &root, config, &mut hash_count);
+    mask_part(&NODE, config, &mut hash_count);
 }
 
 /// Warns of each setting that is written, but marked as `x-ignored`.
 pub(crate) fn warn_of_ignored(raw: &RawApiFile, findings: &ScopedFindings<'_>) {
     let tree = serde_json::to_value(raw).unwrap_or_default();
-    warn_of_ignored_in("", &API_FILE, &API_FILE, &tree, findings);
+    warn_of_ignored_in("", &API_FILE, &tree, findings);
 }
 
 /// Warns of the ignored settings in `value`, whose key path is `place`. The warning repeats the
 /// setting's description.
-fn warn_of_ignored_in(
-    place: &str,
-    root: &Value,
-    part: &Value,
-    value: &Value,
-    findings: &ScopedFindings<'_>,
-) {
+fn warn_of_ignored_in(place: &str, part: &Value, value: &Value, findings: &ScopedFindings<'_>) {
     let description = part["description"].as_str().unwrap_or_default();
-    let part = resolve(root, part);
+    let part = resolve(&API_FILE, part);
     match value {
         Value::Null => (),
         _ if part["x-ignored"] == true => {
@@ -117,18 +110,12 @@ fn warn_of_ignored_in(
             for (name, member) in members {
                 let inner = member_schema(part, name);
                 let place = format!("{place}.{name}");
-                warn_of_ignored_in(place.trim_start_matches('.'), root, inner, member, findings);
+                warn_of_ignored_in(place.trim_start_matches('.'), inner, member, findings);
             }
         }
         Value::Array(items) => {
             for (index, item) in items.iter().enumerate() {
-                warn_of_ignored_in(
-                    &format!("{place}[{index}]"),
-                    root,
-                    &part["items"],
-                    item,
-                    findings,
-                );
+                warn_of_ignored_in(&format!("{place}[{index}]"), &part["items"], item, findings);
             }
         }
         Value::Bool(_) | Value::Number(_) | Value::String(_) => (),
@@ -161,13 +148,13 @@ fn simplify(schema: &mut Schema) {
 }
 
 /// Masks the secrets in `value`. `hash_count` counts the hashes that were replaced so far.
-fn mask_part(root: &Value, part: &Value, value: &mut Value, hash_count: &mut u64) {
+fn mask_part(part: &Value, value: &mut Value, hash_count: &mut u64) {
     if let Ok(secret) = Secret::deserialize(&part["x-secret"]) {
         secret.mask(value, hash_count);
         return;
     }
 
-    let part = resolve(root, part);
+    let part = resolve(&NODE, part);
     match value {
         Value::Object(members) => {
             let has_fixed_keys = part["properties"].is_object();
@@ -182,12 +169,12 @@ fn mask_part(root: &Value, part: &Value, value: &mut Value, hash_count: &mut u64
             }
             for (name, member) in members {
                 let inner = member_schema(part, name);
-                mask_part(root, inner, member, hash_count);
+                mask_part(inner, member, hash_count);
             }
         }
         Value::Array(items) => {
             for item in items {
-                mask_part(root, &part["items"], item, hash_count);
+                mask_part(&part["items"], item, hash_count);
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => (),

@@ -44,7 +44,7 @@ impl std::error::Error for ConfigError {}
 
 /// An error or a warning within one item of a file. It has the key relative to that item, and the
 /// text that says what is wrong.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     key: String,
     rule: String,

@@ -98,23 +98,12 @@ impl HttpClient {
         request: Request<Full<Bytes>>,
         gate: Option<&dyn Gate>,
     ) -> Result<BufferedResponse, CallError> {
-        self.send_with_limit(request, gate, BODY_BYTES_MAX).await
-    }
-
-    /// Sends a request that belongs to no integration. The response's body may have at most
-    /// `body_bytes_max`.
-    pub(crate) async fn send_with_limit(
-        &self,
-        request: Request<Full<Bytes>>,
-        gate: Option<&dyn Gate>,
-        body_bytes_max: usize,
-    ) -> Result<BufferedResponse, CallError> {
-        self.exchange(request, gate, body_bytes_max, &Attempts::default()).await
+        self.exchange(request, gate, BODY_BYTES_MAX, &Attempts::default()).await
     }
 
     /// Sends a request if its gate allows it. Reads the whole response, and reports to `attempts`
     /// how far the request got.
-    async fn exchange(
+    pub(crate) async fn exchange(
         &self,
         mut request: Request<Full<Bytes>>,
         gate: Option<&dyn Gate>,

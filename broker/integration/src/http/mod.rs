@@ -116,8 +116,8 @@ impl HttpTarget<'_> {
         mapped: &MappedParameters,
         caller: CallContext<'_>,
     ) -> Result<BufferedResponse, CallError> {
-        // The origin names the *run* (one lifetime of a node in the cluster) that sends the event,
-        // and gives the event's number within its connection.
+        // The origin names the run that sends the event, and gives the event's number within its
+        // connection.
         let origin = event.origin();
         let origin =
             origin.map(|EventOrigin { run, sequence }| [run.to_string(), sequence.to_string()]);

@@ -466,7 +466,7 @@ fn client_counters(
 }
 
 /// Creates one counter for each value of a further label.
-fn counters_by_label<L: Label + PartialEq>(
+fn counters_by_label<L: Label>(
     name: &'static str,
     labels: &[(SharedString, SharedString)],
     label: &'static str,

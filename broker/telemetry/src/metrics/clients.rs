@@ -59,13 +59,6 @@ struct CountedClients {
     bits: [AtomicU64; WORDS],
 }
 
-impl ClientOutcome {
-    /// Classifies an error status of an HTTP backend.
-    pub fn of_backend(status: u16) -> ClientOutcome {
-        Outcome::from_error_status(status).into()
-    }
-}
-
 impl From<Outcome> for ClientOutcome {
     fn from(outcome: Outcome) -> ClientOutcome {
         match outcome {

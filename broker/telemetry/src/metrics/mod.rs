@@ -421,7 +421,11 @@ impl DirectoryMetrics {
                 "posthorn_evictions_total",
                 "Node processes that this node evicted as leader because they stopped sending heartbeats.",
             ),
-            membership_steps: membership_steps(registry),
+            membership_steps: registry.counters(
+                "posthorn_membership_steps_total",
+                "step",
+                "Membership changes that this node made as leader, by kind.",
+            ),
             commit_seconds: registry.seconds(
                 "posthorn_directory_commit_seconds",
                 "Time from proposing a directory update to its commit.",
@@ -501,6 +505,9 @@ impl DrainMetrics {
     }
 }
 
+/// The name of the gauge that shows when the certificates of each section expire.
+const CERTIFICATES_EXPIRE: &str = "posthorn_certificate_expiry_timestamp_seconds";
+
 impl ReloadMetrics {
     /// Records when the certificates of a section of the configuration expire. `expires_at_s` is
     /// `None` if they never expire. `outcome` is `None` for the first load, and is counted for a
@@ -517,21 +524,7 @@ impl ReloadMetrics {
         let at_s = expires_at_s.map_or(f64::INFINITY, |at_s| at_s as f64);
         metrics::gauge!(CERTIFICATES_EXPIRE, "section" => section).set(at_s);
     }
-}
 
-/// Creates the counters of membership changes.
-fn membership_steps(registry: &mut Registry) -> ByLabel<MembershipStep, Counter> {
-    registry.counters(
-        "posthorn_membership_steps_total",
-        "step",
-        "Membership changes that this node made as leader, by kind.",
-    )
-}
-
-/// The name of the gauge that shows when the certificates of each section expire.
-const CERTIFICATES_EXPIRE: &str = "posthorn_certificate_expiry_timestamp_seconds";
-
-impl ReloadMetrics {
     fn new(registry: &mut Registry) -> ReloadMetrics {
         crate::metrics::loaded_files::describe(registry);
         crate::metrics::deployments::describe(registry);

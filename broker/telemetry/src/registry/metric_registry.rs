@@ -13,7 +13,7 @@ pub(crate) const MEMORY_USED: &str = "posthorn_memory_used_bytes";
 pub(crate) const MEMORY_LIMIT: &str = "posthorn_memory_limit_bytes";
 
 /// A closed set of label values. Never contains IDs or input from clients.
-pub trait Label: Copy + 'static {
+pub trait Label: Copy + PartialEq + 'static {
     /// All values, in the order of their declaration.
     const ALL: &'static [Self];
     /// Returns the text of this value in the series.
@@ -99,7 +99,7 @@ impl Values {
     }
 }
 
-impl<L: Label + PartialEq, H> ByLabel<L, H> {
+impl<L: Label, H> ByLabel<L, H> {
     /// Creates the handles. `make` creates the one for the text of a value.
     pub(crate) fn new(make: impl Fn(&'static str) -> H) -> ByLabel<L, H> {
         let handles = L::ALL.iter().map(|value| make(value.name())).collect();
@@ -122,8 +122,7 @@ impl Registry {
 
     /// Describes and creates a counter without labels.
     pub fn counter(&mut self, name: &'static str, help: &'static str) -> Counter {
-        self.describe(name, "counter", Vec::new(), help);
-        metrics::describe_counter!(name, help);
+        self.describe_counters(name, Vec::new(), help);
         metrics::counter!(name)
     }
 
@@ -134,15 +133,13 @@ impl Registry {
 
     /// Describes and creates a gauge without labels.
     pub fn gauge(&mut self, name: &'static str, help: &'static str) -> Gauge {
-        self.describe(name, "gauge", Vec::new(), help);
-        metrics::describe_gauge!(name, help);
+        self.describe_gauges(name, Vec::new(), help);
         metrics::gauge!(name)
     }
 
     /// Describes and creates a histogram of durations.
     pub fn seconds(&mut self, name: &'static str, help: &'static str) -> Histogram {
-        self.describe(name, "histogram", Vec::new(), help);
-        metrics::describe_histogram!(name, Unit::Seconds, help);
+        self.describe_seconds(name, Vec::new(), help);
         metrics::histogram!(name)
     }
 
@@ -160,8 +157,8 @@ impl Registry {
         label: &'static str,
         help: &'static str,
     ) -> ByLabel<L, Counter> {
-        metrics::describe_counter!(name, help);
-        self.by_label(name, "counter", label, help, |labels| metrics::counter!(name, labels))
+        self.describe_counters(name, vec![(label, Values::from_label::<L>())], help);
+        ByLabel::new(|value| metrics::counter!(name, label => value))
     }
 
     /// Describes and creates one gauge for each value of `label`.
@@ -171,8 +168,8 @@ impl Registry {
         label: &'static str,
         help: &'static str,
     ) -> ByLabel<L, Gauge> {
-        metrics::describe_gauge!(name, help);
-        self.by_label(name, "gauge", label, help, |labels| metrics::gauge!(name, labels))
+        self.describe_gauges(name, vec![(label, Values::from_label::<L>())], help);
+        ByLabel::new(|value| metrics::gauge!(name, label => value))
     }
 
     /// Describes and creates one histogram of durations for each value of `label`.
@@ -182,30 +179,12 @@ impl Registry {
         label: &'static str,
         help: &'static str,
     ) -> ByLabel<L, Histogram> {
-        metrics::describe_histogram!(name, Unit::Seconds, help);
-        self.by_label(name, "histogram", label, help, |labels| metrics::histogram!(name, labels))
+        self.describe_seconds(name, vec![(label, Values::from_label::<L>())], help);
+        ByLabel::new(|value| metrics::histogram!(name, label => value))
     }
 
-    /// Describes a metric with one label, and calls `make` to create the handle for each value.
-    fn by_label<L: Label, H>(
-        &mut self,
-        name: &'static str,
-        kind: &'static str,
-        label: &'static str,
-        help: &'static str,
-        make: impl Fn(Vec<metrics::Label>) -> H,
-    ) -> ByLabel<L, H> {
-        let values: Vec<_> = L::ALL.iter().map(|value| value.name()).collect();
-        let handles = values
-            .iter()
-            .map(|value| make(vec![metrics::Label::from_static_parts(label, value)]))
-            .collect();
-        self.describe(name, kind, vec![(label, Values::Closed(values))], help);
-        ByLabel { handles, label: std::marker::PhantomData }
-    }
-
-    /// Describes counters whose handles are created elsewhere, because some of their labels come
-    /// from the configuration.
+    /// Describes counters without creating them. Call it directly if some of their labels come from
+    /// the configuration.
     pub(crate) fn describe_counters(
         &mut self,
         name: &'static str,

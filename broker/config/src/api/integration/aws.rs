@@ -56,11 +56,7 @@ impl RawIntegration {
     /// Checks that `request_parameters` set only [`INVOKE_HEADERS`]. Calls of a function have no
     /// path and no query, and the node sets all other headers itself.
     pub(super) fn check_invoke_headers(&self, place: &str) -> Result<(), Fault> {
-        let is_known = |key: &str| {
-            let name = key.strip_prefix("integration.request.header.");
-            name.is_some_and(|name| INVOKE_HEADERS.contains(&&*name.to_ascii_lowercase()))
-        };
-        match self.request_parameters.keys().find(|key| !is_known(key)) {
+        match self.request_parameters.keys().find(|key| !sets_header(key, INVOKE_HEADERS)) {
             Some(key) => {
                 let message = format!(
                     "is not valid for a Lambda function, where you can set only these headers: {}",
@@ -74,11 +70,7 @@ impl RawIntegration {
 
     /// Checks that `request_parameters` set none of the [`SIGNATURE_HEADERS`].
     pub(super) fn check_signed_headers(&self, place: &str) -> Result<(), Fault> {
-        let is_signature = |key: &str| {
-            let name = key.strip_prefix("integration.request.header.");
-            name.is_some_and(|name| SIGNATURE_HEADERS.contains(&&*name.to_ascii_lowercase()))
-        };
-        match self.request_parameters.keys().find(|key| is_signature(key)) {
+        match self.request_parameters.keys().find(|key| sets_header(key, SIGNATURE_HEADERS)) {
             Some(key) => {
                 let message = "remove this header: the node signs the call with the credentials in section aws";
                 Err(Fault::new(format!("{place}.request_parameters.{key}"), message))
@@ -86,4 +78,10 @@ impl RawIntegration {
             None => Ok(()),
         }
     }
+}
+
+/// Whether a key of `request_parameters` sets one of these headers, which are in lower case.
+fn sets_header(key: &str, headers: &[&str]) -> bool {
+    let name = key.strip_prefix("integration.request.header.");
+    name.is_some_and(|name| headers.contains(&&*name.to_ascii_lowercase()))
 }
