@@ -5,9 +5,8 @@
 //!
 //! The *edge* is the listener for clients, the *engine* connects them with backends, and the
 //! *fabric* connects the nodes. The *control plane* is a separate thread for Raft, and for the
-//! messages by which the node shows the leader that it is alive. A *run* is one membership of this
-//! node in the cluster. If the cluster has evicted the run as failed, the run is *fenced*: it must
-//! close its connections.
+//! messages by which the node shows the leader that it is alive. If the cluster has evicted this
+//! node's run as failed, the run is *fenced*: it must close its connections.
 
 mod control_plane;
 mod drain;

@@ -209,13 +209,7 @@ fn invoked_function(uri: &str) -> Option<String> {
 
 /// Returns a copy of a resource in which the property `name` is `uri`.
 fn with_uri(resource: &Resource, name: &str, uri: &str) -> Resource {
-    let mut properties = resource.properties.clone();
-    properties.insert(name.to_owned(), uri.into());
-    Resource {
-        address: resource.address.clone(),
-        kind: resource.kind,
-        id: resource.id.clone(),
-        key: resource.key.clone(),
-        properties,
-    }
+    let mut resource = resource.clone();
+    resource.properties.insert(name.to_owned(), uri.into());
+    resource
 }

@@ -110,7 +110,7 @@ pub enum ImportError {
 }
 
 /// A resource of API Gateway.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Resource {
     /// The resource's name in the file.
     address: String,

@@ -96,10 +96,7 @@ pub(super) fn without_marks(value: &Value, replace: fn(&Value) -> Value) -> Valu
         Value::Object(members) if members.contains_key(SIGNATURE) => replace(value),
         Value::Object(members) => {
             let members = members.iter().filter(|(name, _)| *name != "__defaults");
-            members
-                .map(|(name, value)| (name.clone(), without_marks(value, replace)))
-                .collect::<Map<_, _>>()
-                .into()
+            members.map(|(name, value)| (name.clone(), without_marks(value, replace))).collect()
         }
         Value::Array(items) => items.iter().map(|item| without_marks(item, replace)).collect(),
         plain => plain.clone(),

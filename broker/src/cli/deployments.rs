@@ -15,13 +15,12 @@ use self::arguments::ApisCommand;
 pub(super) use self::arguments::DeploymentCommand;
 use crate::cli::{Exit, print};
 
-pub(super) async fn run(command: DeploymentCommand) -> Exit {
-    let result = match command {
+pub(super) async fn run(command: DeploymentCommand) -> Result<(), Exit> {
+    match command {
         DeploymentCommand::Deploy(arguments) => Box::pin(deploy::deploy(&arguments)).await,
         DeploymentCommand::Rollback(arguments) => Box::pin(deploy::rollback(&arguments)).await,
         DeploymentCommand::Apis(command) => Box::pin(apis(command)).await,
-    };
-    result.err().unwrap_or(Exit::Success)
+    }
 }
 
 async fn apis(command: ApisCommand) -> Result<(), Exit> {
@@ -37,8 +36,7 @@ async fn apis(command: ApisCommand) -> Result<(), Exit> {
 /// Prints an error, and returns `exit`. `next` suggests what to do. The error may quote an API's
 /// definition, so control characters are replaced.
 fn fail(exit: Exit, what: &str, next: Option<&str>) -> Exit {
-    print::failure(&print::plain(what), next);
-    exit
+    print::fail(exit, &print::plain(what), next)
 }
 
 /// Prints the errors of a file, and returns the exit code for them.

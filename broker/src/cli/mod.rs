@@ -1,7 +1,8 @@
 //! The command line: arguments, subcommands and exit codes.
 //!
 //! The doc comments of the types that derive clap's traits are the text of `--help`. The submodules
-//! implement the commands.
+//! implement the commands. A command that does not succeed prints why, and returns its exit code in
+//! `Err`.
 
 mod api_client;
 mod clients;
@@ -382,7 +383,7 @@ pub fn run() -> ExitCode {
     };
 
     // The future's type is erased, because tokio would otherwise compile it several times.
-    let execution: Pin<Box<dyn Future<Output = Exit>>> = Box::pin(async {
+    let execution: Pin<Box<dyn Future<Output = Result<(), Exit>>>> = Box::pin(async {
         match arguments.command {
             Command::Serve { config, end_with_stdin, protocol_versions } => {
                 let versions = protocol_versions.unwrap_or(PROTOCOL_VERSIONS);
@@ -407,7 +408,7 @@ pub fn run() -> ExitCode {
             Command::Tail(arguments) => tail::tail(&arguments).await,
             Command::Failures(arguments) => failures::failures(arguments).await,
             Command::Bans(command) => bans::run(command).await,
-            Command::Top(arguments) => top::top(arguments).await,
+            Command::Top(arguments) => top::top(&arguments).await,
             Command::Cluster(command) => cluster::run(command).await,
             Command::Node(command) => node::run(command).await,
             Command::Health(arguments) => health::health(&arguments).await,
@@ -417,7 +418,7 @@ pub fn run() -> ExitCode {
             Command::Version { json } => version::version(json),
         }
     });
-    let exit = runtime.block_on(execution);
+    let exit = runtime.block_on(execution).err().unwrap_or(Exit::Success);
     // A read of standard input cannot be cancelled, so do not wait for it.
     runtime.shutdown_background();
     exit.into()

@@ -25,10 +25,7 @@ pub(super) fn text(text: &str) -> Result<(), Exit> {
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Exit::Success),
-        Err(error) => {
-            failure(&format!("standard output: {error}"), None);
-            Err(Exit::Failed)
-        }
+        Err(error) => Err(fail(Exit::Failed, &format!("standard output: {error}"), None)),
     }
 }
 
@@ -67,13 +64,20 @@ fn steers_terminal(character: char) -> bool {
 
 /// Prints an error to standard error, followed by a `suggestion` of what to do.
 pub(super) fn failure(message: &str, suggestion: Option<&str>) {
-    let name = if is_coloured_at(&io::stderr()) {
-        format!("\x1b[{}mposthorn:\x1b[0m", Colour::Red as u8)
-    } else {
-        "posthorn:".to_owned()
-    };
+    let name = label("posthorn:", Colour::Red);
     let suggestion = suggestion.map(|text| format!("  {text}\n")).unwrap_or_default();
     to_standard_error(&format!("{name} {message}\n{suggestion}"));
+}
+
+/// Prints a [`failure`], and returns `exit`.
+pub(super) fn fail(exit: Exit, message: &str, suggestion: Option<&str>) -> Exit {
+    failure(message, suggestion);
+    exit
+}
+
+/// Formats the first word of a line for standard error.
+fn label(word: &str, colour: Colour) -> String {
+    TableCell::coloured(word, colour).render(word.len(), is_coloured_at(&io::stderr()))
 }
 
 fn to_standard_error(lines: &str) {
@@ -84,20 +88,17 @@ fn to_standard_error(lines: &str) {
     }
 }
 
-/// Prints one line per error.
-pub(super) fn config_errors(errors: &ConfigErrors) {
+/// Prints one line per error, and returns the exit code for an invalid configuration.
+pub(super) fn config_errors(errors: &ConfigErrors) -> Exit {
     for error in &errors.0 {
         failure(&error.to_string(), None);
     }
+    Exit::Usage
 }
 
 /// Prints a warning to standard error.
 pub(super) fn warning(what: &str) {
-    let name = if is_coloured_at(&io::stderr()) {
-        format!("\x1b[{}mwarning:\x1b[0m", Colour::Yellow as u8)
-    } else {
-        "warning:".to_owned()
-    };
+    let name = label("warning:", Colour::Yellow);
     to_standard_error(&format!("{name} {what}\n"));
 }
 
@@ -268,6 +269,18 @@ pub(super) fn wrap(text: &str, width: usize) -> Vec<&str> {
 pub(super) fn plural(count: u64, what: &str) -> String {
     let s = if count == 1 { "" } else { "s" };
     format!("{count} {what}{s}")
+}
+
+/// Formats node IDs as `node 1` or `nodes 1, 2`.
+pub(super) fn nodes(ids: &[u32]) -> String {
+    let noun = if ids.len() == 1 { "node" } else { "nodes" };
+    let ids: Vec<_> = ids.iter().map(u32::to_string).collect();
+    format!("{noun} {}", ids.join(", "))
+}
+
+/// Returns `None` for an empty string, which is `null` in JSON and `-` in a table.
+pub(super) fn non_empty(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
 }
 
 /// Formats a duration in its two largest units.

@@ -21,26 +21,19 @@ use crate::node::{Node, NodeError};
 ///
 /// With `end_with_stdin`, the node also stops when standard input is closed. A parent process that
 /// has started a whole cluster uses this, so that all nodes end with it.
-pub(super) async fn serve(path: &Path, versions: ProtocolVersions, end_with_stdin: bool) -> Exit {
+pub(super) async fn serve(
+    path: &Path,
+    versions: ProtocolVersions,
+    end_with_stdin: bool,
+) -> Result<(), Exit> {
     // Install the signal handlers first. If this is a container's first process, the kernel drops
     // signals that have no handler.
     let hangups = watch_hangups();
     let drain_sender = watch_terminations(end_with_stdin);
 
-    let config = match Config::load_or_fall_back(path) {
-        Ok(config) => config,
-        Err(errors) => {
-            print::config_errors(&errors);
-            return Exit::Usage;
-        }
-    };
-    let _log = match start_log(&config.log) {
-        Ok(log) => log,
-        Err(error) => {
-            print::failure(&format!("{}: {error}", path.display()), None);
-            return Exit::Usage;
-        }
-    };
+    let config = Config::load_or_fall_back(path).map_err(|errors| print::config_errors(&errors))?;
+    let _log = start_log(&config.log)
+        .map_err(|error| print::fail(Exit::Usage, &format!("{}: {error}", path.display()), None))?;
 
     for warning in &config.warnings {
         warn!("{warning}");
@@ -49,22 +42,19 @@ pub(super) async fn serve(path: &Path, versions: ProtocolVersions, end_with_stdi
         error!(%error, "the configuration is invalid: starting with the previous definitions");
     }
 
-    match Box::pin(run(config, versions, hangups, drain_sender)).await {
-        Ok(()) => Exit::Success,
-        Err(error) => {
-            print::failure(&error.to_string(), None);
-            match error {
-                NodeError::Listen { .. } | NodeError::Fabric(FabricError::Listen { .. }) => {
-                    Exit::Unavailable
-                }
-                NodeError::Fabric(_) | NodeError::Tls { .. } => Exit::Usage,
-                NodeError::Store(_) => Exit::Store,
-                NodeError::Incompatible(_) => Exit::Incompatible,
-                NodeError::Removed => Exit::Removed,
-                NodeError::Raft(_) | NodeError::Metrics(_) | NodeError::Tracing(_) => Exit::Failed,
+    Box::pin(run(config, versions, hangups, drain_sender)).await.map_err(|error| {
+        print::failure(&error.to_string(), None);
+        match error {
+            NodeError::Listen { .. } | NodeError::Fabric(FabricError::Listen { .. }) => {
+                Exit::Unavailable
             }
+            NodeError::Fabric(_) | NodeError::Tls { .. } => Exit::Usage,
+            NodeError::Store(_) => Exit::Store,
+            NodeError::Incompatible(_) => Exit::Incompatible,
+            NodeError::Removed => Exit::Removed,
+            NodeError::Raft(_) | NodeError::Metrics(_) | NodeError::Tracing(_) => Exit::Failed,
         }
-    }
+    })
 }
 
 /// Starts and runs the node. Once it has started, `drain_sender` gives the signal handlers the

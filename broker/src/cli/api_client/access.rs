@@ -76,10 +76,7 @@ impl ApiArguments {
 
     /// Like [`Self::connect`], but waits up to `patience` while nothing listens at the address.
     pub(crate) async fn connect_within(&self, patience: Duration) -> Result<ApiAccess, Exit> {
-        let usage_error = |error: String| {
-            print::failure(&error, None);
-            Exit::Usage
-        };
+        let usage_error = |error: String| print::fail(Exit::Usage, &error, None);
         let authorization = authorization(self.token_file.as_deref()).map_err(usage_error)?;
         let endpoint = self.endpoint().map_err(usage_error)?;
         let deadline = Instant::now() + patience;
@@ -131,8 +128,7 @@ impl ApiArguments {
         } else {
             advice::for_unreachable_api(self.ca_file.is_some())
         };
-        print::failure(&problem, Some(remedy));
-        Exit::Unavailable
+        print::fail(Exit::Unavailable, &problem, Some(remedy))
     }
 
     /// Builds the endpoint from the address and the TLS files, without connecting.

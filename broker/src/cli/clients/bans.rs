@@ -150,15 +150,14 @@ pub(crate) struct CopyArguments {
     json: bool,
 }
 
-pub(crate) async fn run(command: BansCommand) -> Exit {
-    let result = match command {
+pub(crate) async fn run(command: BansCommand) -> Result<(), Exit> {
+    match command {
         BansCommand::Revoke(arguments) => revoke_tokens(arguments).await,
         BansCommand::Block(arguments) => block_clients(arguments).await,
         BansCommand::List(arguments) => list(arguments).await,
         BansCommand::Lift(arguments) => lift_ban(arguments).await,
         BansCommand::Copy(arguments) => copy_all(arguments).await,
-    };
-    result.err().unwrap_or(Exit::Success)
+    }
 }
 
 async fn revoke_tokens(arguments: RevokeArguments) -> Result<(), Exit> {

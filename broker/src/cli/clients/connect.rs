@@ -50,15 +50,11 @@ fn without_secrets(url: &str) -> String {
 }
 
 /// Connects, and then sends lines of standard input and prints messages until the connection ends.
-pub(crate) async fn connect(arguments: &ConnectArguments) -> Exit {
+pub(crate) async fn connect(arguments: &ConnectArguments) -> Result<(), Exit> {
     let ConnectArguments { url, json, .. } = arguments;
-    let mut socket = match open(arguments).await {
-        Ok(socket) => socket,
-        Err(ConnectFailure { reason: what, advice, exit }) => {
-            print::failure(&format!("{}: {what}", without_secrets(url)), advice);
-            return exit;
-        }
-    };
+    let mut socket = open(arguments).await.map_err(|ConnectFailure { reason, advice, exit }| {
+        print::fail(exit, &format!("{}: {reason}", without_secrets(url)), advice)
+    })?;
     print::hint(if std::io::stdin().is_terminal() {
         "connected: each line that you type is sent as a message, Ctrl-D closes the connection"
     } else {
@@ -86,14 +82,12 @@ pub(crate) async fn connect(arguments: &ConnectArguments) -> Exit {
             message = socket.next() => match message {
                 Some(Ok(message)) => {
                     has_received_close |= message.is_close();
-                    if let Err(exit) = show(&message, *json) {
-                        return exit;
-                    }
+                    show(&message, *json)?;
                 }
                 // Some servers do not close TLS properly after their Close frame.
-                Some(Err(_)) if has_received_close => return Exit::Success,
+                Some(Err(_)) if has_received_close => return Ok(()),
                 Some(Err(error)) => return report_end(&error),
-                None => return Exit::Success,
+                None => return Ok(()),
             },
         }
     }
@@ -249,14 +243,10 @@ pub(crate) fn header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
     Ok((name, value))
 }
 
-/// Prints the error that has ended the connection, unless it was a normal close. Returns the exit
-/// code.
-fn report_end(error: &Error) -> Exit {
+/// Prints the error that has ended the connection, unless it was a normal close.
+fn report_end(error: &Error) -> Result<(), Exit> {
     match error {
-        Error::ConnectionClosed => Exit::Success,
-        error => {
-            print::failure(&error.to_string(), None);
-            Exit::Failed
-        }
+        Error::ConnectionClosed => Ok(()),
+        error => Err(print::fail(Exit::Failed, &error.to_string(), None)),
     }
 }

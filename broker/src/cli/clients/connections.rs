@@ -1,7 +1,4 @@
 //! `posthorn connections`: lists, shows and closes connections.
-//!
-//! The functions for the subcommands return the exit code in `Ok` if they have run to their end,
-//! and in `Err` if they have stopped early.
 
 use std::net::IpAddr;
 
@@ -97,17 +94,16 @@ pub(crate) struct CloseArguments {
     json: bool,
 }
 
-pub(crate) async fn run(command: ConnectionsCommand) -> Exit {
-    let result = match command {
+pub(crate) async fn run(command: ConnectionsCommand) -> Result<(), Exit> {
+    match command {
         ConnectionsCommand::List(arguments) => list(arguments).await,
         ConnectionsCommand::Get(arguments) => get(&arguments).await,
         ConnectionsCommand::Close(arguments) => close(&arguments).await,
-    };
-    result.unwrap_or_else(|exit| exit)
+    }
 }
 
 /// Prints the matching connections, one page at a time.
-async fn list(arguments: ListArguments) -> Result<Exit, Exit> {
+async fn list(arguments: ListArguments) -> Result<(), Exit> {
     let access = arguments.access.connect().await?;
     let mut client = ConnectionServiceClient::new(access.channel.clone());
     let mut request = ListConnectionsRequest {
@@ -137,14 +133,14 @@ async fn list(arguments: ListArguments) -> Result<Exit, Exit> {
             // Linked clusters (*cells*) that the call was not forwarded to are missing from the
             // list.
             cells::warn_of_unreached(unreached_cells);
-            return Ok(Exit::Success);
+            return Ok(());
         }
         request.page_token = next_page_token;
         is_first_page = false;
     }
 }
 
-async fn get(arguments: &GetArguments) -> Result<Exit, Exit> {
+async fn get(arguments: &GetArguments) -> Result<(), Exit> {
     let access = arguments.api.connect().await?;
     let connection_id = arguments.connection_id.clone();
     let request = access.request(GetConnectionRequest { connection_id });
@@ -153,14 +149,13 @@ async fn get(arguments: &GetArguments) -> Result<Exit, Exit> {
     let connection = response.connection.unwrap_or_default();
 
     if arguments.json {
-        print::json(&details_json(&connection))?;
+        print::json(&details_json(&connection))
     } else {
-        print::text(&format_details(&connection))?;
+        print::text(&format_details(&connection))
     }
-    Ok(Exit::Success)
 }
 
-async fn close(arguments: &CloseArguments) -> Result<Exit, Exit> {
+async fn close(arguments: &CloseArguments) -> Result<(), Exit> {
     let access = arguments.api.connect().await?;
     let request = access.request(DeleteConnectionRequest {
         connection_id: arguments.connection_id.clone(),
@@ -171,11 +166,10 @@ async fn close(arguments: &CloseArguments) -> Result<Exit, Exit> {
     response.map_err(|status| arguments.api.report_error(&status))?;
 
     if arguments.json {
-        print::json(&json!({ "connection_id": arguments.connection_id, "done": "closed" }))?;
+        print::json(&json!({ "connection_id": arguments.connection_id, "done": "closed" }))
     } else {
-        print::line("closed")?;
+        print::line("closed")
     }
-    Ok(Exit::Success)
 }
 
 fn json_line(connection: &Connection) -> String {
@@ -210,14 +204,13 @@ fn format_page(connections: &[Connection], is_first_page: bool) -> String {
 /// Returns the JSON fields that `list` and `get` share. docs/json-output.md documents the keys, and
 /// programs rely on them.
 fn summary_json(connection: &Connection) -> Value {
-    let user_agent = Some(&connection.user_agent).filter(|agent| !agent.is_empty());
     json!({
         "connection_id": connection.connection_id,
         "api": connection.api_id,
         "stage": connection.stage,
         "node": connection.node_id,
         "source_ip": connection.source_ip,
-        "user_agent": user_agent,
+        "user_agent": print::non_empty(&connection.user_agent),
         "connected_at_ms": connection.connected_at_ms,
         "last_active_at_ms": Some(connection.last_active_at_ms).filter(|ms| *ms != 0),
     })

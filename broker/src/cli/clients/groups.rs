@@ -6,9 +6,6 @@
 //! *unknown nodes*. With several *cells* (linked clusters), a response also counts the cells that
 //! the call has left out: *unreached* cells were not meant to get it, and *absent* cells were
 //! unreachable.
-//!
-//! The functions return the exit code in `Ok` if they have run to their end, and in `Err` if they
-//! have stopped early.
 
 use bytes::Bytes;
 use posthorn_proto::v1::audience::Members;
@@ -212,7 +209,7 @@ struct AudienceArguments {
 }
 
 /// Runs `posthorn publish`.
-pub(crate) async fn publish(arguments: PublishArguments) -> Exit {
+pub(crate) async fn publish(arguments: PublishArguments) -> Result<(), Exit> {
     let PublishArguments { api, recipients, message, wait_for, ttl_s, ends, json, .. } = arguments;
     let payload = match message {
         None => None,
@@ -237,48 +234,43 @@ pub(crate) async fn publish(arguments: PublishArguments) -> Exit {
         ..PublishRequest::default()
     };
 
-    let result = async {
-        let access = api.connect().await?;
-        let request = access.request(request);
-        let response = GroupServiceClient::new(access.channel).publish(request).await;
-        let response = response.map_err(|status| api.report_error(&status))?.into_inner();
-        if response.outdated {
-            return report_outdated(response.reached.unwrap_or_default().unreached_cells, json);
-        }
-        recipients.audience.report("reached", response.reached, &response.position, json)
-    };
-    result.await.unwrap_or_else(|exit| exit)
+    let access = api.connect().await?;
+    let request = access.request(request);
+    let response = GroupServiceClient::new(access.channel).publish(request).await;
+    let response = response.map_err(|status| api.report_error(&status))?.into_inner();
+    if response.outdated {
+        return report_outdated(response.reached.unwrap_or_default().unreached_cells, json);
+    }
+    recipients.audience.report("reached", response.reached, &response.position, json)
 }
 
 /// Reports an update that was ignored because the key has this version or a later one. That is not
 /// a failure.
-fn report_outdated(unreached_cells: Option<u32>, json: bool) -> Result<Exit, Exit> {
+fn report_outdated(unreached_cells: Option<u32>, json: bool) -> Result<(), Exit> {
     cells::warn_of_unreached(unreached_cells);
     print::warning(
         "the update was ignored, because --value-version is not higher than the key's current version",
     );
     let fields = json!({ "accepted": 0, "rejected": 0, "unknown_nodes": 0, "outdated": true });
     if json {
-        print::json(&cells::with_unreached(fields, unreached_cells))?;
+        print::json(&cells::with_unreached(fields, unreached_cells))
     } else {
-        print::line("outdated")?;
+        print::line("outdated")
     }
-    Ok(Exit::Success)
 }
 
-pub(crate) async fn run(command: GroupsCommand) -> Exit {
-    let result = match command {
+pub(crate) async fn run(command: GroupsCommand) -> Result<(), Exit> {
+    match command {
         GroupsCommand::Add(arguments) => add(arguments).await,
         GroupsCommand::Remove(arguments) => remove(arguments).await,
         GroupsCommand::Close(arguments) => close(arguments).await,
         GroupsCommand::Count(arguments) => count(&arguments).await,
         GroupsCommand::List(arguments) => list(&arguments).await,
         GroupsCommand::Watch(arguments) => watch(&arguments).await,
-    };
-    result.unwrap_or_else(|exit| exit)
+    }
 }
 
-async fn add(arguments: AddArguments) -> Result<Exit, Exit> {
+async fn add(arguments: AddArguments) -> Result<(), Exit> {
     let AddArguments { members, history_after, history_last } = arguments;
     let MembersArguments { api, recipients, groups, json } = members;
     let access = api.connect().await?;
@@ -293,7 +285,7 @@ async fn add(arguments: AddArguments) -> Result<Exit, Exit> {
     recipients.audience.report("added", response.reached, NO_POSITION, json)
 }
 
-async fn remove(arguments: MembersArguments) -> Result<Exit, Exit> {
+async fn remove(arguments: MembersArguments) -> Result<(), Exit> {
     let MembersArguments { api, recipients, groups, json } = arguments;
     let access = api.connect().await?;
     let request =
@@ -303,7 +295,7 @@ async fn remove(arguments: MembersArguments) -> Result<Exit, Exit> {
     recipients.audience.report("removed", response.reached, NO_POSITION, json)
 }
 
-async fn close(arguments: CloseArguments) -> Result<Exit, Exit> {
+async fn close(arguments: CloseArguments) -> Result<(), Exit> {
     let CloseArguments { api, recipients, code, reason, json } = arguments;
     let access = api.connect().await?;
     let request = access.request(CloseConnectionsRequest {
@@ -316,7 +308,7 @@ async fn close(arguments: CloseArguments) -> Result<Exit, Exit> {
     recipients.audience.report("closed", response.reached, NO_POSITION, json)
 }
 
-async fn count(arguments: &CountArguments) -> Result<Exit, Exit> {
+async fn count(arguments: &CountArguments) -> Result<(), Exit> {
     let CountArguments { api, audience, json } = arguments;
     let access = api.connect().await?;
     let request = access.request(CountConnectionsRequest { audience: Some(audience.to_proto()) });
@@ -332,13 +324,13 @@ async fn count(arguments: &CountArguments) -> Result<Exit, Exit> {
     if *json {
         print::json(&cells::with_unreached(fields, response.unreached_cells))?;
     } else {
-        print::line(&number_of("connection", connections))?;
+        print::line(&print::plural(connections, "connection"))?;
     }
-    Ok(exit_for_unknown_nodes(unknown_nodes, "counted"))
+    exit_for_unknown_nodes(unknown_nodes, "counted")
 }
 
 /// Prints the members, one page at a time. Stops early if a node does not respond.
-async fn list(arguments: &MemberListArguments) -> Result<Exit, Exit> {
+async fn list(arguments: &MemberListArguments) -> Result<(), Exit> {
     let MemberListArguments { api, audience, json } = arguments;
     let access = api.connect().await?;
     let mut client = GroupServiceClient::new(access.channel.clone());
@@ -364,14 +356,14 @@ async fn list(arguments: &MemberListArguments) -> Result<Exit, Exit> {
         if response.next_page_token.is_empty() || response.unknown_nodes > 0 {
             cells::warn_of_absent(absent_cells);
             cells::warn_of_unreached(response.unreached_cells);
-            return Ok(exit_for_unknown_nodes(response.unknown_nodes, "listed"));
+            return exit_for_unknown_nodes(response.unknown_nodes, "listed");
         }
         request.page_token = response.next_page_token;
     }
 }
 
 /// Prints the current members, and then each join and leave until the stream ends.
-async fn watch(arguments: &MemberListArguments) -> Result<Exit, Exit> {
+async fn watch(arguments: &MemberListArguments) -> Result<(), Exit> {
     let MemberListArguments { api, audience, json } = arguments;
     let access = api.connect().await?;
     let request = access.request(WatchMembersRequest { audience: Some(audience.to_proto()) });
@@ -407,7 +399,7 @@ async fn watch(arguments: &MemberListArguments) -> Result<Exit, Exit> {
             None => (),
         }
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 fn format_member(connection_id: &str, user_id: Option<&str>) -> String {
@@ -417,15 +409,15 @@ fn format_member(connection_id: &str, user_id: Option<&str>) -> String {
     }
 }
 
-/// Returns the exit code of a count or a list, and prints an error if some nodes did not respond.
-/// `verb` is for that error, such as `counted`.
-fn exit_for_unknown_nodes(unknown_nodes: u32, verb: &str) -> Exit {
+/// Fails a count or a list if some nodes did not respond. `verb` is for the error, such as
+/// `counted`.
+fn exit_for_unknown_nodes(unknown_nodes: u32, verb: &str) -> Result<(), Exit> {
     if unknown_nodes == 0 {
-        return Exit::Success;
+        return Ok(());
     }
-    let nodes = number_of("node", unknown_nodes.into());
+    let nodes = print::plural(unknown_nodes.into(), "node");
     print::failure(&format!("{nodes} did not respond: their connections are not {verb}"), None);
-    Exit::Unknown
+    Err(Exit::Unknown)
 }
 
 impl RecipientArguments {
@@ -458,9 +450,9 @@ impl AudienceArguments {
         }
     }
 
-    /// Prints how many connections a call has reached, and returns the exit code. The command fails
-    /// if a connection has rejected the call, or if a node did not respond and the message has no
-    /// position. Cells that were left out cause only a warning.
+    /// Prints how many connections a call has reached. The command fails if a connection has
+    /// rejected the call, or if a node did not respond and the message has no position. Cells that
+    /// were left out cause only a warning.
     ///
     /// `verb` says what was done, such as `added`. `position` is the message's position in a
     /// *history* (the stored messages of a group or user), or empty.
@@ -470,19 +462,18 @@ impl AudienceArguments {
         reached: Option<Reached>,
         position: &str,
         json: bool,
-    ) -> Result<Exit, Exit> {
+    ) -> Result<(), Exit> {
         let Reached { accepted, rejected, unknown_nodes, unreached_cells, absent_cells, .. } =
             reached.unwrap_or_default();
         if self.connection.is_some() && (accepted, rejected, unknown_nodes) == (0, 0, 0) {
             let reason = "CONNECTION_GONE";
             let what = format!("{reason}: the connection has ended");
-            print::failure(&what, advice::for_reason(reason));
-            return Ok(Exit::Gone);
+            return Err(print::fail(Exit::Gone, &what, advice::for_reason(reason)));
         }
 
         let mut fields =
             json!({ "accepted": accepted, "rejected": rejected, "unknown_nodes": unknown_nodes });
-        let mut line = format!("{verb} {}", number_of("connection", accepted));
+        let mut line = format!("{verb} {}", print::plural(accepted, "connection"));
         if !position.is_empty() {
             fields["position"] = position.into();
             line = format!("{line}, at position {position}");
@@ -499,25 +490,17 @@ impl AudienceArguments {
         // If the message has a position, it is in a history. Members at the nodes that did not
         // respond get it from there, so that is not a failure.
         if unknown_nodes > 0 && position.is_empty() {
-            let nodes = number_of("node", unknown_nodes.into());
+            let nodes = print::plural(unknown_nodes.into(), "node");
             let hint = "the command may have reached their connections: check before you retry";
             print::failure(&format!("{nodes} did not respond"), Some(hint));
-            return Ok(Exit::Unknown);
+            return Err(Exit::Unknown);
         }
         if rejected > 0 {
-            let connections = number_of("connection", rejected);
+            let connections = print::plural(rejected, "connection");
             let hint = "a client reads too slowly, or a connection is in too many groups";
             print::failure(&format!("not done for {connections}"), Some(hint));
-            return Ok(Exit::Failed);
+            return Err(Exit::Failed);
         }
-        Ok(Exit::Success)
-    }
-}
-
-/// Formats a count with its noun, such as `1 node` or `3 nodes`.
-fn number_of(thing: &str, number: u64) -> String {
-    match number {
-        1 => format!("1 {thing}"),
-        number => format!("{number} {thing}s"),
+        Ok(())
     }
 }

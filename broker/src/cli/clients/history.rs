@@ -1,8 +1,5 @@
 //! `posthorn history` reads and deletes the *history* of a group or a user: its recent messages, or
 //! the latest value of each key. A *position* is a message's place in a history.
-//!
-//! The functions for the subcommands return the exit code in `Ok` if they have run to their end,
-//! and in `Err` if they have stopped early.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -88,17 +85,16 @@ struct HistoryArguments {
     user: Option<String>,
 }
 
-pub(crate) async fn run(command: HistoryCommand) -> Exit {
-    let result = match command {
+pub(crate) async fn run(command: HistoryCommand) -> Result<(), Exit> {
+    match command {
         HistoryCommand::Read(arguments) => read(arguments).await,
         HistoryCommand::Values(arguments) => values(&arguments).await,
         HistoryCommand::Delete(arguments) => delete(&arguments).await,
-    };
-    result.unwrap_or_else(|exit| exit)
+    }
 }
 
 /// Prints the messages of a history, one page at a time.
-async fn read(arguments: ReadArguments) -> Result<Exit, Exit> {
+async fn read(arguments: ReadArguments) -> Result<(), Exit> {
     let ReadArguments { history, after, last, cell, json } = arguments;
     let access = history.api.connect().await?;
     let mut client = GroupServiceClient::new(access.channel.clone());
@@ -130,14 +126,14 @@ async fn read(arguments: ReadArguments) -> Result<Exit, Exit> {
         }
 
         if !page.has_more {
-            return Ok(Exit::Success);
+            return Ok(());
         }
         start = Some(Start::After(page.position));
     }
 }
 
 /// Prints the latest value of each key, one page at a time.
-async fn values(ValuesArguments { history, json }: &ValuesArguments) -> Result<Exit, Exit> {
+async fn values(ValuesArguments { history, json }: &ValuesArguments) -> Result<(), Exit> {
     let access = history.api.connect().await?;
     let mut client = GroupServiceClient::new(access.channel.clone());
     let mut page_token = String::new();
@@ -167,13 +163,13 @@ async fn values(ValuesArguments { history, json }: &ValuesArguments) -> Result<E
         }
 
         if page.next_page_token.is_empty() {
-            return Ok(Exit::Success);
+            return Ok(());
         }
         page_token = page.next_page_token;
     }
 }
 
-async fn delete(DeleteArguments { history, json }: &DeleteArguments) -> Result<Exit, Exit> {
+async fn delete(DeleteArguments { history, json }: &DeleteArguments) -> Result<(), Exit> {
     let access = history.api.connect().await?;
     let request = access.request(DeleteHistoryRequest { audience: Some(history.audience()) });
     let deleted = GroupServiceClient::new(access.channel).delete_history(request).await;
@@ -182,11 +178,10 @@ async fn delete(DeleteArguments { history, json }: &DeleteArguments) -> Result<E
 
     cells::warn_of_unreached(unreached);
     if *json {
-        print::json(&cells::with_unreached(json!({ "deleted": true }), unreached))?;
+        print::json(&cells::with_unreached(json!({ "deleted": true }), unreached))
     } else {
-        print::line("deleted")?;
+        print::line("deleted")
     }
-    Ok(Exit::Success)
 }
 
 impl HistoryArguments {

@@ -8,12 +8,9 @@ use serde_json::json;
 
 use crate::cli::{Exit, PostArguments, WaitFor, print};
 
-pub(crate) async fn post(arguments: PostArguments) -> Exit {
+pub(crate) async fn post(arguments: PostArguments) -> Result<(), Exit> {
     let PostArguments { api, connection_id, message, binary, wait_for, json } = arguments;
-    let access = match api.connect().await {
-        Ok(access) => access,
-        Err(exit) => return exit,
-    };
+    let access = api.connect().await?;
 
     let payload =
         if binary { Payload::Binary(Bytes::from(message)) } else { Payload::Text(message) };
@@ -23,19 +20,15 @@ pub(crate) async fn post(arguments: PostArguments) -> Exit {
         wait_for: wait_for.to_proto().into(),
         idempotency_key: String::new(),
     });
-    if let Err(status) =
-        ConnectionServiceClient::new(access.channel).post_to_connection(request).await
-    {
-        return api.report_error(&status);
-    }
+    let response = ConnectionServiceClient::new(access.channel).post_to_connection(request).await;
+    response.map_err(|status| api.report_error(&status))?;
 
     let outcome = wait_for.as_past();
-    let printed = if json {
+    if json {
         print::json(&json!({ "connection_id": connection_id, "done": outcome }))
     } else {
         print::line(outcome)
-    };
-    printed.err().unwrap_or(Exit::Success)
+    }
 }
 
 impl WaitFor {

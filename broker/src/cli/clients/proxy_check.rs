@@ -59,8 +59,7 @@ impl AddressBlock<'_> {
         if !print::can_confirm() || print::confirm() {
             return Ok(());
         }
-        print::failure(&format!("{address} was not blocked"), None);
-        Err(Exit::Failed)
+        Err(print::fail(Exit::Failed, &format!("{address} was not blocked"), None))
     }
 
     async fn sample(&self, access: &ApiAccess) -> Option<Sample> {

@@ -15,13 +15,8 @@ enum Excerpt<'a> {
     Binary(&'a [u8]),
 }
 
-/// Runs the command, and returns its exit status.
-pub(crate) async fn tail(arguments: &TailArguments) -> Exit {
-    follow(arguments).await.unwrap_or_else(|exit| exit)
-}
-
 /// Prints the connection's events until the stream ends.
-async fn follow(arguments: &TailArguments) -> Result<Exit, Exit> {
+pub(crate) async fn tail(arguments: &TailArguments) -> Result<(), Exit> {
     let TailArguments { api, connection_id, payloads, json } = arguments;
     let access = api.connect().await?;
     let request = TailRequest { connection_id: connection_id.clone(), payloads: *payloads };
@@ -36,7 +31,7 @@ async fn follow(arguments: &TailArguments) -> Result<Exit, Exit> {
             print::text(&text_of(&event))?;
         }
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 /// Returns the JSON line for an event. The command's help documents the keys, and programs rely on

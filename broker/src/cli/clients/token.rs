@@ -39,28 +39,19 @@ pub(crate) struct TokenArguments {
     json: bool,
 }
 
-pub(crate) fn token(arguments: &TokenArguments) -> Exit {
-    let signed = match Config::load_valid_files(&arguments.config) {
-        Ok(config) => {
-            if let Some(errors) = &config.fallback_cause {
-                print::warning(&errors.to_string());
-            }
-            sign(&config, arguments)
-        }
-        Err(errors) => {
-            print::config_errors(&errors);
-            return Exit::Usage;
-        }
-    };
-    match signed {
-        Ok(token) if arguments.json => {
-            print::json(&serde_json::json!({ "token": token })).err().unwrap_or(Exit::Success)
-        }
-        Ok(token) => print::line(&token).err().unwrap_or(Exit::Success),
-        Err(error) => {
-            print::failure(&format!("{}: {error}", arguments.config.display()), None);
-            Exit::Usage
-        }
+pub(crate) fn token(arguments: &TokenArguments) -> Result<(), Exit> {
+    let config = Config::load_valid_files(&arguments.config)
+        .map_err(|errors| print::config_errors(&errors))?;
+    if let Some(errors) = &config.fallback_cause {
+        print::warning(&errors.to_string());
+    }
+    let token = sign(&config, arguments).map_err(|error| {
+        print::fail(Exit::Usage, &format!("{}: {error}", arguments.config.display()), None)
+    })?;
+    if arguments.json {
+        print::json(&serde_json::json!({ "token": token }))
+    } else {
+        print::line(&token)
     }
 }
 

@@ -15,7 +15,7 @@ use super::arguments::ChangeArguments;
 use super::service::{DeploymentClient, located};
 use super::{fail, report, report_json, warn};
 use crate::cli::Exit;
-use crate::cli::print::plural;
+use crate::cli::print::{non_empty, plural};
 
 /// A node cuts its list of differences at this length.
 const DIFFERENCES_MAX: usize = 500;
@@ -167,8 +167,7 @@ impl<'a> CheckedChange<'a> {
 
 /// Returns the JSON of a difference. A setting that is absent is null.
 fn difference_json(Difference { stage, key, before, after }: &Difference) -> Value {
-    let given = |text: &String| (!text.is_empty()).then(|| text.clone());
-    json!({ "stage": stage, "key": key, "before": given(before), "after": given(after) })
+    json!({ "stage": stage, "key": key, "before": non_empty(before), "after": non_empty(after) })
 }
 
 /// Formats a difference as a line of a diff.

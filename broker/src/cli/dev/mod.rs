@@ -125,16 +125,12 @@ impl DevError {
     }
 }
 
-pub(super) async fn dev(mut arguments: DevArguments) -> Exit {
+pub(super) async fn dev(mut arguments: DevArguments) -> Result<(), Exit> {
     // The nodes' configuration files are in another folder, so the path must be absolute.
     if let Some(file) = &mut arguments.api_file {
-        match file.canonicalize() {
-            Ok(path) => *file = path,
-            Err(error) => {
-                print::failure(&format!("{}: {error}", file.display()), None);
-                return Exit::Usage;
-            }
-        }
+        *file = file.canonicalize().map_err(|error| {
+            print::fail(Exit::Usage, &format!("{}: {error}", file.display()), None)
+        })?;
     }
 
     if arguments.api_file.is_some() && !arguments.allow_origin.is_empty() {
@@ -144,24 +140,13 @@ pub(super) async fn dev(mut arguments: DevArguments) -> Exit {
     }
 
     let arguments = &arguments;
-    let cells = match planned_cells(arguments) {
-        Ok(cells) => cells,
-        Err(error) => {
-            print::failure(&error.to_string(), None);
-            return Exit::Usage;
-        }
-    };
+    let cells = planned_cells(arguments)
+        .map_err(|error| print::fail(Exit::Usage, &error.to_string(), None))?;
     let result = match &arguments.data_dir {
         Some(folder) => DevPlan { folder: folder.clone(), cells }.run(arguments).await,
         None => run_in_temporary_folder(cells, arguments).await,
     };
-    match result {
-        Ok(()) => Exit::Success,
-        Err(error) => {
-            print::failure(&error.to_string(), error.advice());
-            Exit::Failed
-        }
-    }
+    result.map_err(|error| print::fail(Exit::Failed, &error.to_string(), error.advice()))
 }
 
 /// Assigns names and ports to all nodes. A single cluster gets no cell ID.

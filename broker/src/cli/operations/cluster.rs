@@ -1,12 +1,8 @@
 //! `posthorn cluster`: its subcommands, and the output of `cluster status`.
 //!
-//! A *run* is one lifetime of a node in the cluster, numbered by its *incarnation*. An *orphan* is
-//! a connection of an ended run whose `$disconnect` route has not been called yet. A *member* is a
-//! node as Raft knows it. A *cell* is one of several linked clusters, and is unrelated to a
-//! `TableCell`.
-//!
-//! The functions for the subcommands return the exit code in `Ok` if they have run to their end,
-//! and in `Err` if they have stopped early.
+//! The runs of a node are numbered by their *incarnation*. An *orphan* is a connection of an ended
+//! run whose `$disconnect` route has not been called yet. A *member* is a node as Raft knows it. A
+//! *cell* is one of several linked clusters, and is unrelated to a `TableCell`.
 
 mod bundle;
 mod deployed;
@@ -67,18 +63,17 @@ pub(crate) struct StatusArguments {
     json: bool,
 }
 
-pub(crate) async fn run(command: ClusterCommand) -> Exit {
-    let result = match command {
+pub(crate) async fn run(command: ClusterCommand) -> Result<(), Exit> {
+    match command {
         ClusterCommand::Status(arguments) => status(&arguments).await,
         ClusterCommand::Diff(arguments) => diff::diff(&arguments).await,
         ClusterCommand::Wait(arguments) => wait::wait(&arguments).await,
         ClusterCommand::Bundle(arguments) => bundle::bundle(&arguments).await,
-        ClusterCommand::Test(arguments) => Ok(Box::pin(helm_test::helm_test(&arguments)).await),
-    };
-    result.unwrap_or_else(|exit| exit)
+        ClusterCommand::Test(arguments) => Box::pin(helm_test::helm_test(&arguments)).await,
+    }
 }
 
-async fn status(arguments: &StatusArguments) -> Result<Exit, Exit> {
+async fn status(arguments: &StatusArguments) -> Result<(), Exit> {
     let access = arguments.api.connect().await?;
     let request = access.request(GetClusterRequest {});
     let response = client_of(&access).get_cluster(request).await;
@@ -90,7 +85,7 @@ async fn status(arguments: &StatusArguments) -> Result<Exit, Exit> {
     } else {
         print::text(&text_of(&cluster, print::is_coloured()))?;
     }
-    Ok(if cluster.leader_node_id.is_some() { Exit::Success } else { Exit::NoLeader })
+    if cluster.leader_node_id.is_some() { Ok(()) } else { Err(Exit::NoLeader) }
 }
 
 fn client_of(access: &ApiAccess) -> AdminServiceClient<Channel> {
@@ -136,14 +131,13 @@ fn run_json(run: &Run) -> Value {
 
 /// Returns the JSON of one node. An unreachable node has only the first few fields.
 fn node_json(node: &NodeStatus) -> Value {
-    let not_ready_because = Some(&node.not_ready_because).filter(|why| !why.is_empty());
     let mut status = json!({
         "node": node.node_id,
         "address": node.address,
         "state": state_of(node.state()),
         "is_ready": node.is_ready,
         "is_overloaded": node.is_overloaded,
-        "not_ready_because": not_ready_because,
+        "not_ready_because": print::non_empty(&node.not_ready_because),
     });
     if is_reachable(node)
         && let Value::Object(status) = &mut status

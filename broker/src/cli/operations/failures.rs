@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::cli::Exit;
 use crate::cli::api_client::access::ApiArguments;
 use crate::cli::operations::stage_health;
-use crate::cli::print::{self, Table};
+use crate::cli::print::{self, Table, non_empty};
 
 const LINE_WIDTH: usize = 120;
 const INDENT: &str = "    ";
@@ -47,10 +47,6 @@ pub(crate) struct FailuresArguments {
     json: bool,
 }
 
-pub(crate) async fn failures(arguments: FailuresArguments) -> Exit {
-    list(arguments).await.unwrap_or_else(|exit| exit)
-}
-
 /// Parses the text to search for. Rejects a misspelt flag, because a search without results would
 /// look as if nothing had failed.
 fn search_text(text: &str) -> Result<String, &'static str> {
@@ -59,7 +55,7 @@ fn search_text(text: &str) -> Result<String, &'static str> {
     if is_flag { Err("there is no such flag") } else { Ok(text.to_owned()) }
 }
 
-async fn list(arguments: FailuresArguments) -> Result<Exit, Exit> {
+pub(crate) async fn failures(arguments: FailuresArguments) -> Result<(), Exit> {
     let FailuresArguments { api, text, api_id, stage, route, json } = arguments;
     let access = api.connect().await?;
     let filter = ListFailuresRequest { api_id, stage, route, text };
@@ -95,7 +91,7 @@ async fn list(arguments: FailuresArguments) -> Result<Exit, Exit> {
             stage_health::warn_of_unserved(&filter, &listed.get_ref().apis);
         }
     }
-    Ok(Exit::Success)
+    Ok(())
 }
 
 /// Returns the first flag that selects none of the APIs, stages or routes that the caller may
@@ -146,10 +142,6 @@ fn json_line(failure: &Failure) -> String {
         "requests": failure.requests.iter().map(request_json).collect::<Value>(),
     });
     print::json_line(&failure)
-}
-
-fn non_empty(text: &str) -> Option<&str> {
-    Some(text).filter(|text| !text.is_empty())
 }
 
 /// Formats a table with one row for each route and reason, which shows the latest request. The

@@ -14,27 +14,24 @@ use crate::cli::{Exit, HealthArguments, print};
 /// The timeout of the check. A healthy node responds within milliseconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) async fn health(arguments: &HealthArguments) -> Exit {
+pub(crate) async fn health(arguments: &HealthArguments) -> Result<(), Exit> {
     let HealthArguments { admin, ready, json } = arguments;
     let (path, state) = if *ready { ("/readyz", "ready") } else { ("/livez", "alive") };
     let Ok(uri) = format!("http://{admin}{path}").parse() else {
         print::failure(&format!("--admin: expected a host and a port, but got `{admin}`"), None);
-        return Exit::Usage;
+        return Err(Exit::Usage);
     };
 
     let outcome = get_status(uri).await;
     if *json {
         let status = outcome.as_ref().ok().map(StatusCode::as_u16);
         let is_good = outcome.as_ref().is_ok_and(StatusCode::is_success);
-        if let Err(exit) = print::json(&json!({ "admin": admin, state: is_good, "status": status }))
-        {
-            return exit;
-        }
+        print::json(&json!({ "admin": admin, state: is_good, "status": status }))?;
     }
 
     match outcome {
-        Ok(status) if status.is_success() && *json => Exit::Success,
-        Ok(status) if status.is_success() => print::line(state).err().unwrap_or(Exit::Success),
+        Ok(status) if status.is_success() && *json => Ok(()),
+        Ok(status) if status.is_success() => print::line(state),
         Ok(status) => {
             let next = match status {
                 StatusCode::SERVICE_UNAVAILABLE if *ready => {
@@ -43,13 +40,12 @@ pub(crate) async fn health(arguments: &HealthArguments) -> Exit {
                 StatusCode::SERVICE_UNAVAILABLE => None,
                 _ => Some("check that --admin is the node's `admin.listen`"),
             };
-            print::failure(&format!("{admin} answered {path} with {status}"), next);
-            Exit::Failed
+            Err(print::fail(Exit::Failed, &format!("{admin} answered {path} with {status}"), next))
         }
         Err(error) => {
             let next = "check that the node is running, and that --admin is its `admin.listen`";
             print::failure(&format!("cannot reach {admin}: {error}"), Some(next));
-            Exit::Unavailable
+            Err(Exit::Unavailable)
         }
     }
 }

@@ -1,7 +1,4 @@
 //! `posthorn node`: *drains* nodes (shuts them down gracefully), and removes them from the cluster.
-//!
-//! The functions for the subcommands return the exit code in `Ok` if they have run to their end,
-//! and in `Err` if they have stopped early.
 
 use std::time::Duration;
 
@@ -52,16 +49,15 @@ pub(crate) struct DrainArguments {
     force: bool,
 }
 
-pub(crate) async fn run(command: NodeCommand) -> Exit {
-    let result = match command {
+pub(crate) async fn run(command: NodeCommand) -> Result<(), Exit> {
+    match command {
         NodeCommand::Drain(arguments) => drain(&arguments).await,
         NodeCommand::Remove(arguments) => remove(&arguments).await,
-    };
-    result.unwrap_or_else(|exit| exit)
+    }
 }
 
 /// Starts the drain. With `--wait`, prints its progress until the node has left.
-async fn drain(arguments: &DrainArguments) -> Result<Exit, Exit> {
+async fn drain(arguments: &DrainArguments) -> Result<(), Exit> {
     let DrainArguments { node: arguments, wait, force } = arguments;
     let access = arguments.api.connect().await?;
     let mut client = AdminServiceClient::new(access.channel.clone());
@@ -103,8 +99,8 @@ async fn drain(arguments: &DrainArguments) -> Result<Exit, Exit> {
     arguments.print_result("has left")
 }
 
-/// Whether the *run* (the node's lifetime in the cluster) that was current before the drain has
-/// ended. The node may already have started a new run, which has another `incarnation`.
+/// Whether the run that was current before the drain has ended. The node may already have started a
+/// new run, which has another `incarnation`.
 fn has_left(before: &Cluster, now: &Cluster, node: u32) -> bool {
     let incarnation_in = |cluster: &Cluster| {
         cluster
@@ -116,7 +112,7 @@ fn has_left(before: &Cluster, now: &Cluster, node: u32) -> bool {
     incarnation_in(now).is_none() || incarnation_in(now) != incarnation_in(before)
 }
 
-async fn remove(arguments: &NodeArguments) -> Result<Exit, Exit> {
+async fn remove(arguments: &NodeArguments) -> Result<(), Exit> {
     let access = arguments.api.connect().await?;
     let request = access.request(RemoveNodeRequest { node_id: Some(arguments.node) });
     let mut client = AdminServiceClient::new(access.channel.clone());
@@ -125,12 +121,11 @@ async fn remove(arguments: &NodeArguments) -> Result<Exit, Exit> {
     let voters = tokio::time::timeout(VOTERS_TIMEOUT, remaining_voters(&access, arguments.node));
     let voters = voters.await.ok().flatten();
     if arguments.json {
-        print::json(&json!({ "node": arguments.node, "done": "removed", "voters": voters }))?;
-        return Ok(Exit::Success);
+        let result = json!({ "node": arguments.node, "done": "removed", "voters": voters });
+        return print::json(&result);
     }
     arguments.print_result("removed")?;
-    print::line(&describe_voters(voters.as_deref()))?;
-    Ok(Exit::Success)
+    print::line(&describe_voters(voters.as_deref()))
 }
 
 /// Waits until the voters are final after a removal, and returns their IDs. Returns `None` if the
@@ -162,10 +157,7 @@ fn describe_voters(voters: Option<&[u32]>) -> String {
         Some([voter]) => {
             format!("1 voter remains: node {voter}. The cluster cannot work without it or its disk")
         }
-        Some(voters) => {
-            let ids: Vec<_> = voters.iter().map(u32::to_string).collect();
-            format!("{} voters remain: nodes {}", voters.len(), ids.join(", "))
-        }
+        Some(voters) => format!("{} voters remain: {}", voters.len(), print::nodes(voters)),
     }
 }
 
@@ -184,12 +176,11 @@ impl NodeArguments {
         ))
     }
 
-    fn print_result(&self, done: &str) -> Result<Exit, Exit> {
+    fn print_result(&self, done: &str) -> Result<(), Exit> {
         if self.json {
-            print::json(&json!({ "node": self.node, "done": done }))?;
+            print::json(&json!({ "node": self.node, "done": done }))
         } else {
-            print::line(&format!("node {} {done}", self.node))?;
+            print::line(&format!("node {} {done}", self.node))
         }
-        Ok(Exit::Success)
     }
 }

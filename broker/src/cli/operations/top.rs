@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::cli::Exit;
 use crate::cli::api_client::access::ApiArguments;
-use crate::cli::print::{self, Table, TableCell};
+use crate::cli::print::{self, Table, TableCell, non_empty};
 
 const WATCH_PAUSE: Duration = Duration::from_secs(2);
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
@@ -96,12 +96,8 @@ const BYTES_IN: Column = Column { head: "IN/S", cell: |row| size(row.bytes_recei
 const BYTES_OUT: Column = Column { head: "OUT/S", cell: |row| size(row.bytes_sent_per_s) };
 const BACKLOG: Column = Column { head: "BACKLOG", cell: |row| size(row.backlog_bytes as f64) };
 
-pub(crate) async fn top(arguments: TopArguments) -> Exit {
-    show(&arguments).await.unwrap_or_else(|exit| exit)
-}
-
 /// Prints the rows once, or repeatedly with `--watch`.
-async fn show(arguments: &TopArguments) -> Result<Exit, Exit> {
+pub(crate) async fn top(arguments: &TopArguments) -> Result<(), Exit> {
     let access = arguments.api.connect().await?;
     let mut client = AdminServiceClient::new(access.channel.clone());
     loop {
@@ -113,7 +109,7 @@ async fn show(arguments: &TopArguments) -> Result<Exit, Exit> {
             print::warning(&format!("node {node} does not respond: its traffic is missing"));
         }
         if !arguments.watch {
-            return Ok(Exit::Success);
+            return Ok(());
         }
         tokio::time::sleep(WATCH_PAUSE).await;
     }
@@ -199,10 +195,6 @@ fn json_line(at_ms: u64, row: &Busy) -> String {
         "backlog_bytes": row.backlog_bytes,
     });
     print::json_line(&row)
-}
-
-fn non_empty(text: &str) -> Option<&str> {
-    Some(text).filter(|text| !text.is_empty())
 }
 
 /// Formats a rate, with one decimal if it is below 10.

@@ -8,14 +8,9 @@ use serde_json::json;
 
 use crate::cli::{CertsArguments, Exit, print};
 
-pub(crate) fn certs(arguments: &CertsArguments) -> Exit {
-    match write(arguments) {
-        Ok(()) => print_summary(arguments).err().unwrap_or(Exit::Success),
-        Err(error) => {
-            print::failure(&error.to_string(), None);
-            Exit::Failed
-        }
-    }
+pub(crate) fn certs(arguments: &CertsArguments) -> Result<(), Exit> {
+    write(arguments).map_err(|error| print::fail(Exit::Failed, &error.to_string(), None))?;
+    print_summary(arguments)
 }
 
 /// Opens or creates the authority, and writes the certificates and the revocation list.

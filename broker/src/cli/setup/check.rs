@@ -34,7 +34,7 @@ struct CheckedFile {
 
 /// Checks the file at `path`, and prints the result. Warnings and errors go to standard error, also
 /// with `is_json`. With an earlier `release`, the file must be valid for that one, too.
-pub(crate) fn check(path: &Path, release: Option<Release>, is_json: bool) -> Exit {
+pub(crate) fn check(path: &Path, release: Option<Release>, is_json: bool) -> Result<(), Exit> {
     let (CheckedFile { warnings, digest, cell, export }, errors) = match check_any_kind(path) {
         Ok(checked) => {
             let errors = release.map(|release| release.check(path)).unwrap_or_default();
@@ -75,10 +75,9 @@ pub(crate) fn check(path: &Path, release: Option<Release>, is_json: bool) -> Exi
     };
 
     if !is_valid {
-        print::config_errors(&errors);
-        return Exit::Usage;
+        return Err(print::config_errors(&errors));
     }
-    printed.err().unwrap_or(Exit::Success)
+    printed
 }
 
 /// Checks a file as an export or an API file if it is one, and otherwise as a node's configuration.

@@ -36,22 +36,18 @@ pub(crate) struct SchemaArguments {
     api_file: bool,
 }
 
-pub(crate) fn run(command: &ConfigCommand) -> Exit {
-    let printed = match command {
-        ConfigCommand::Print(PrintArguments { config, json }) => match Config::effective(config) {
-            Ok(effective) if *json => print::json(&effective),
-            Ok(effective) => print::text(&effective::yaml(&effective)),
-            Err(errors) => {
-                print::config_errors(&errors);
-                return Exit::Usage;
-            }
-        },
+pub(crate) fn run(command: &ConfigCommand) -> Result<(), Exit> {
+    match command {
+        ConfigCommand::Print(PrintArguments { config, json }) => {
+            let effective =
+                Config::effective(config).map_err(|errors| print::config_errors(&errors))?;
+            if *json { print::json(&effective) } else { print::text(&effective::yaml(&effective)) }
+        }
         ConfigCommand::Schema(SchemaArguments { api_file: true }) => {
             print::json(&schema::of_api_file())
         }
         ConfigCommand::Schema(SchemaArguments { api_file: false }) => {
             print::json(&schema::of_node())
         }
-    };
-    printed.err().unwrap_or(Exit::Success)
+    }
 }

@@ -21,16 +21,11 @@ const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 type GivenParameter<'a> = (&'a str, Parameter);
 
 /// Converts the files and prints the definition, or else reports why they cannot be converted.
-pub(in crate::cli) fn import(arguments: &ImportArguments) -> Exit {
+pub(in crate::cli) fn import(arguments: &ImportArguments) -> Result<(), Exit> {
     let given: Vec<_> =
         arguments.parameters.iter().map(|(name, value)| (&**name, Parameter::new(value))).collect();
-    let files = match read_all(arguments, &given) {
-        Ok(files) => files,
-        Err(error) => {
-            print::failure(&error, None);
-            return Exit::Usage;
-        }
-    };
+    let files =
+        read_all(arguments, &given).map_err(|error| print::fail(Exit::Usage, &error, None))?;
 
     let error = match convert(&files) {
         Ok(converted) => return print_converted(&converted, &given, arguments.json),
@@ -55,7 +50,7 @@ pub(in crate::cli) fn import(arguments: &ImportArguments) -> Exit {
         }
         ImportError::Unreadable { .. } => (),
     }
-    Exit::Usage
+    Err(Exit::Usage)
 }
 
 /// Whether a file has a format that the command converts.
@@ -123,19 +118,19 @@ fn warn_of_unused<'a>(given: impl IntoIterator<Item = &'a GivenParameter<'a>>) {
 }
 
 /// Prints the definition, and then validates it as `posthorn check` does.
-fn print_converted(converted: &Conversion, given: &[GivenParameter<'_>], is_json: bool) -> Exit {
+fn print_converted(
+    converted: &Conversion,
+    given: &[GivenParameter<'_>],
+    is_json: bool,
+) -> Result<(), Exit> {
     let Conversion { definition, notes, application } = converted;
     print_notes(notes);
-    let text = match yaml(definition) {
-        Ok(text) => text,
-        Err(error) => {
-            print::failure(&format!("cannot write YAML: {error}"), None);
-            return Exit::Failed;
-        }
-    };
-    let printed = if is_json { print::json(definition) } else { print::text(&text) };
-    if let Err(exit) = printed {
-        return exit;
+    let text = yaml(definition)
+        .map_err(|error| print::fail(Exit::Failed, &format!("cannot write YAML: {error}"), None))?;
+    if is_json {
+        print::json(definition)?;
+    } else {
+        print::text(&text)?;
     }
 
     match check_definitions(Path::new("standard output"), &text) {
@@ -147,14 +142,13 @@ fn print_converted(converted: &Conversion, given: &[GivenParameter<'_>], is_json
             print::hint(
                 "Deploy the output with `posthorn deploy FILE`, or list it in `api_files`.",
             );
-            Exit::Success
+            Ok(())
         }
         Err(errors) => {
             warn_of_unused(given.iter().filter(|(name, _)| !DevCommand::may_use(name)));
             print::config_errors(&errors);
             let suggestion = "it was printed anyway: correct it before you use it";
-            print::failure("the converted definition is invalid", Some(suggestion));
-            Exit::Failed
+            Err(print::fail(Exit::Failed, "the converted definition is invalid", Some(suggestion)))
         }
     }
 }

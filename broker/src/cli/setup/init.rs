@@ -115,23 +115,19 @@ enum InitError {
     Authority(#[from] DevAuthorityError),
 }
 
-pub(crate) fn init(arguments: &InitArguments) -> Exit {
+pub(crate) fn init(arguments: &InitArguments) -> Result<(), Exit> {
     let written = match &arguments.helm.image {
         Some(image) => helm::write(arguments, image),
         None => write(arguments),
     };
-    match written {
-        Ok(summary) => print::text(&summary).err().unwrap_or(Exit::Success),
-        Err(error) => {
-            print::failure(&error.to_string(), None);
-            match error {
-                InitError::File { .. } | InitError::Name(_) | InitError::Authority(_) => {
-                    Exit::Failed
-                }
-                _ => Exit::Usage,
-            }
+    let summary = written.map_err(|error| {
+        print::failure(&error.to_string(), None);
+        match error {
+            InitError::File { .. } | InitError::Name(_) | InitError::Authority(_) => Exit::Failed,
+            _ => Exit::Usage,
         }
-    }
+    })?;
+    print::text(&summary)
 }
 
 /// Writes the files for machines, and returns the text to print.

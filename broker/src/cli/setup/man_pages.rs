@@ -7,14 +7,8 @@ use clap::CommandFactory as _;
 
 use crate::cli::{Arguments, Exit, print};
 
-pub(crate) fn man_pages(folder: &Path) -> Exit {
-    let written = fs::create_dir_all(folder)
-        .and_then(|()| clap_mangen::generate_to(Arguments::command(), folder));
-    match written {
-        Ok(()) => Exit::Success,
-        Err(error) => {
-            print::failure(&format!("{}: {error}", folder.display()), None);
-            Exit::Failed
-        }
-    }
+pub(crate) fn man_pages(folder: &Path) -> Result<(), Exit> {
+    fs::create_dir_all(folder)
+        .and_then(|()| clap_mangen::generate_to(Arguments::command(), folder))
+        .map_err(|error| print::fail(Exit::Failed, &format!("{}: {error}", folder.display()), None))
 }

@@ -6,14 +6,10 @@ use posthorn_auth::webhook;
 
 use crate::cli::{Exit, print};
 
-pub(crate) fn secret() -> Exit {
-    match generate() {
-        Ok(secret) => print::line(&secret).err().unwrap_or(Exit::Success),
-        Err(error) => {
-            print::failure(&format!("no random numbers: {error}"), None);
-            Exit::Failed
-        }
-    }
+pub(crate) fn secret() -> Result<(), Exit> {
+    let secret = generate()
+        .map_err(|error| print::fail(Exit::Failed, &format!("no random numbers: {error}"), None))?;
+    print::line(&secret)
 }
 
 /// Generates a random signing secret.

@@ -5,15 +5,14 @@ use serde_json::json;
 
 use crate::cli::{Exit, print};
 
-pub(crate) fn version(is_json: bool) -> Exit {
+pub(crate) fn version(is_json: bool) -> Result<(), Exit> {
     let version = env!("CARGO_PKG_VERSION");
     let ProtocolVersions { min, max } = PROTOCOL_VERSIONS;
-    let printed = if is_json {
+    if is_json {
         print::json(&json!({
             "version": version, "protocol_version_min": min, "protocol_version_max": max,
         }))
     } else {
         print::line(&format!("posthorn {version}, protocol versions {min} to {max}"))
-    };
-    printed.err().unwrap_or(Exit::Success)
+    }
 }

@@ -71,9 +71,8 @@ struct TimedDiagnostics {
     received_at_ms: i64,
 }
 
-/// Collects and writes the bundle. Returns `Err` with the exit code if it has to stop early, after
-/// printing why.
-pub(super) async fn bundle(arguments: &BundleArguments) -> Result<Exit, Exit> {
+/// Collects and writes the bundle.
+pub(super) async fn bundle(arguments: &BundleArguments) -> Result<(), Exit> {
     let folder = match &arguments.dir {
         Some(folder) => folder.clone(),
         None => format!("posthorn-bundle-{}", BasicTime(epoch_ms())).into(),
@@ -103,18 +102,16 @@ pub(super) async fn bundle(arguments: &BundleArguments) -> Result<Exit, Exit> {
     bundle.add_status(&cluster);
 
     bundle.write(&folder).map_err(|error| {
-        print::failure(&format!("{}: {error}", folder.display()), None);
-        Exit::Failed
+        print::fail(Exit::Failed, &format!("{}: {error}", folder.display()), None)
     })?;
     for missing in &bundle.missing {
         print::warning(&format!("the bundle lacks {}", print::plain(missing)));
     }
     if arguments.json {
-        print::json(&json!({ "dir": folder.to_string_lossy(), "missing": bundle.missing }))?;
+        print::json(&json!({ "dir": folder.to_string_lossy(), "missing": bundle.missing }))
     } else {
-        print::line(&format!("wrote {}", folder.display()))?;
+        print::line(&format!("wrote {}", folder.display()))
     }
-    Ok(Exit::Success)
 }
 
 impl SupportBundle {
@@ -257,7 +254,7 @@ impl SupportBundle {
 /// Fetches the diagnostics of a node.
 ///
 /// A node that is unreachable in `cluster` may only have been slow, so it is asked anyway. It is
-/// skipped only if all its *runs* (its lifetimes in the cluster) have ended.
+/// skipped only if all its runs have ended.
 async fn fetch_diagnostics(
     access: &ApiAccess,
     cluster: &Cluster,

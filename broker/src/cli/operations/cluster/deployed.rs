@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use posthorn_proto::v1::{DeploymentProblem, NodeStatus};
 use serde_json::{Map, Value, json};
 
-use crate::cli::print::plain;
+use crate::cli::print::{self, non_empty, plain};
 
 /// Returns the fields that a node's JSON gets for its deployments.
 pub(super) fn json_of(node: &NodeStatus) -> Map<String, Value> {
     if node.deployments_digest.is_empty() && node.deployment_problems.is_empty() {
         return Map::new();
     }
-    let given = |text: &String| json!((!text.is_empty()).then_some(text));
+    let given = |text: &String| json!(non_empty(text));
     let problems = node.deployment_problems.iter().map(|DeploymentProblem { api_id, stage, kind, text }| {
         json!({ "api": given(api_id), "stage": given(stage), "kind": kind, "text": text })
     });
@@ -25,7 +25,7 @@ pub(super) fn json_of(node: &NodeStatus) -> Map<String, Value> {
 
 /// Returns a line for each digest and each problem, with the nodes that report it.
 pub(super) fn remarks(nodes: &[NodeStatus]) -> Vec<String> {
-    let mut reporters: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut reporters: BTreeMap<String, Vec<u32>> = BTreeMap::new();
     for node in nodes {
         let mut remarks: Vec<_> = node.deployment_problems.iter().map(text_of).collect();
         let digest = &node.deployments_digest;
@@ -33,16 +33,11 @@ pub(super) fn remarks(nodes: &[NodeStatus]) -> Vec<String> {
             remarks.push(format!("deployments: {digest}"));
         }
         for remark in remarks {
-            reporters.entry(plain(&remark)).or_default().push(node.node_id.to_string());
+            reporters.entry(plain(&remark)).or_default().push(node.node_id);
         }
     }
 
-    let mut lines = Vec::new();
-    for (remark, nodes) in reporters {
-        let noun = if nodes.len() == 1 { "node" } else { "nodes" };
-        lines.push(format!("{remark} (at {noun} {})", nodes.join(", ")));
-    }
-    lines
+    reporters.iter().map(|(remark, ids)| format!("{remark} (at {})", print::nodes(ids))).collect()
 }
 
 fn text_of(DeploymentProblem { api_id, stage, kind, text }: &DeploymentProblem) -> String {

@@ -45,7 +45,7 @@ struct SettingDifference<'a> {
 
 /// Prints the differences. The exit status is a failure if any node differs, or if none reports its
 /// definitions.
-pub(super) async fn diff(DiffArguments { api, json }: &DiffArguments) -> Result<Exit, Exit> {
+pub(super) async fn diff(DiffArguments { api, json }: &DiffArguments) -> Result<(), Exit> {
     let access = api.connect().await?;
     let response = client_of(&access).get_cluster(access.request(GetClusterRequest {})).await;
     let cluster = response.map_err(|status| api.report_error(&status))?.into_inner().cluster;
@@ -56,21 +56,21 @@ pub(super) async fn diff(DiffArguments { api, json }: &DiffArguments) -> Result<
         print::warning(&format!("node {id} is missing: it does not respond"));
     }
 
-    let Some(usual) = reference_node(&nodes) else { return Ok(Exit::Failed) };
+    let Some(usual) = reference_node(&nodes) else { return Err(Exit::Failed) };
     let differs_from_usual = |node: &&NodeStatus| {
         digest_of(node).is_some_and(|digest| digest != usual.definitions_digest)
     };
     let others: Vec<_> = nodes.iter().filter(differs_from_usual).collect();
     // The JSON has one line for each node that differs, so there is nothing to print.
     if others.is_empty() && *json {
-        return Ok(Exit::Success);
+        return Ok(());
     }
     if others.is_empty() {
         print::line(&format!(
             "the nodes serve the same definitions: {}",
             plain(&usual.definitions_digest)
         ))?;
-        return Ok(Exit::Success);
+        return Ok(());
     }
 
     let usual = served_by(usual, api, &access).await?;
@@ -82,7 +82,7 @@ pub(super) async fn diff(DiffArguments { api, json }: &DiffArguments) -> Result<
             print::text(&text_of(&usual, &other))?;
         }
     }
-    Ok(Exit::Failed)
+    Err(Exit::Failed)
 }
 
 /// Fetches the definitions that a node serves.

@@ -10,7 +10,7 @@ use posthorn_config::output::definitions::Changes;
 use posthorn_proto::v1::{CertificateStatus, NodeState, NodeStatus};
 use serde_json::{Value, json};
 
-use crate::cli::print::plain;
+use crate::cli::print::{non_empty, plain};
 use crate::reload::expiry_warning;
 
 /// Returns the digest of a node's definitions, or `None` if the node does not respond.
@@ -112,8 +112,4 @@ fn difference(node: &NodeStatus, usual: &NodeStatus) -> Option<String> {
 
 fn expiry_of(certificate: &CertificateStatus) -> Option<u64> {
     u64::try_from(certificate.expires_at_s).ok().filter(|at_s| *at_s > 0)
-}
-
-fn non_empty(text: &str) -> Option<&str> {
-    Some(text).filter(|text| !text.is_empty())
 }

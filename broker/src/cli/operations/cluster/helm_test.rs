@@ -79,26 +79,20 @@ struct HelmTest<'a> {
 }
 
 /// Repeats the test until it passes, or until `--timeout-s` has passed.
-pub(super) async fn helm_test(arguments: &HelmTestArguments) -> Exit {
-    let test = match HelmTest::new(arguments) {
-        Ok(test) => test,
-        Err(error) => {
-            print::failure(&error.to_string(), None);
-            return Exit::Usage;
-        }
-    };
+pub(super) async fn helm_test(arguments: &HelmTestArguments) -> Result<(), Exit> {
+    let test = HelmTest::new(arguments)
+        .map_err(|error| print::fail(Exit::Usage, &error.to_string(), None))?;
 
     let deadline = Instant::now() + Duration::from_secs(arguments.timeout_s.into());
     let mut previous = String::new();
     loop {
         let failure = match Box::pin(test.run()).await {
-            Ok(nodes) => return report(arguments, &nodes).err().unwrap_or(Exit::Success),
+            Ok(nodes) => return report(arguments, &nodes),
             Err(failure) => print::plain(&failure.to_string()),
         };
         if Instant::now() >= deadline {
             let next = "check that all pods are ready, and that no NetworkPolicy blocks this one";
-            print::failure(&failure, Some(next));
-            return Exit::Failed;
+            return Err(print::fail(Exit::Failed, &failure, Some(next)));
         }
         if failure != previous {
             print::warning(&format!("{failure}; trying again"));

@@ -7,10 +7,9 @@ use posthorn_base::clock::epoch_ms;
 use posthorn_proto::v1::{CellLink, CellLinkState, NodeState, NodeStatus};
 use serde_json::{Value, json};
 
-use crate::cli::print::{self, Colour, Table, TableCell, plain};
+use crate::cli::print::{self, Colour, Table, TableCell, non_empty, plain};
 
 pub(super) fn json_of(link: &CellLink) -> Value {
-    let non_empty = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     json!({
         "cell": link.cell_id,
         "url": non_empty(&link.url),
@@ -82,7 +81,7 @@ fn remarks_on(cell: u32, nodes: &[&NodeStatus]) -> Vec<String> {
         return Vec::new();
     }
 
-    let mut troubles = BTreeMap::<&str, Vec<String>>::new();
+    let mut troubles = BTreeMap::<&str, Vec<u32>>::new();
     for node in nodes {
         let trouble = match link_of(node, cell) {
             None if node.cell_id.is_none() => {
@@ -96,12 +95,11 @@ fn remarks_on(cell: u32, nodes: &[&NodeStatus]) -> Vec<String> {
             Some(link) if link.error.is_empty() => name_of(link.state()),
             Some(link) => &link.error,
         };
-        troubles.entry(trouble).or_default().push(node.node_id.to_string());
+        troubles.entry(trouble).or_default().push(node.node_id);
     }
 
     let lines = troubles.iter().map(|(trouble, nodes)| {
-        let plural = if nodes.len() == 1 { "" } else { "s" };
-        format!("no link to cell {cell} at node{plural} {}: {}\n", nodes.join(", "), plain(trouble))
+        format!("no link to cell {cell} at {}: {}\n", print::nodes(nodes), plain(trouble))
     });
     lines.collect()
 }
@@ -111,13 +109,11 @@ fn remarks_on(cell: u32, nodes: &[&NodeStatus]) -> Vec<String> {
 fn remark_on_absence(cell: u32, nodes: &[&NodeStatus]) -> Option<String> {
     let skipping =
         nodes.iter().filter(|node| link_of(node, cell).is_some_and(|link| link.is_absent));
-    let ids: Vec<_> = skipping.map(|node| node.node_id.to_string()).collect();
+    let ids: Vec<_> = skipping.map(|node| node.node_id).collect();
     if ids.is_empty() {
         return None;
     }
-    let plural = if ids.len() == 1 { "" } else { "s" };
-    let nodes = ids.join(", ");
-    Some(format!("cell {cell} is unreachable from node{plural} {nodes}: publishes skip it\n"))
+    Some(format!("cell {cell} is unreachable from {}: publishes skip it\n", print::nodes(&ids)))
 }
 
 fn link_of(node: &NodeStatus, cell: u32) -> Option<&CellLink> {

@@ -72,8 +72,7 @@ struct WaitProgress {
 }
 
 /// Polls the cluster until the goal is reached, a node rejects its files, or the time is up.
-/// Returns `Err` with the exit code if it has to stop for another reason, after printing why.
-pub(super) async fn wait(arguments: &WaitArguments) -> Result<Exit, Exit> {
+pub(super) async fn wait(arguments: &WaitArguments) -> Result<(), Exit> {
     let goal = arguments.goal()?;
     let access = arguments.api.connect().await?;
     let mut client = super::client_of(&access);
@@ -123,7 +122,7 @@ impl DefinitionsWait<'_> {
             let id = node.node_id;
             if node.state() == NodeState::Unreachable {
                 // Wait for this node only if the cluster still counts it as running, which means
-                // that one of its *runs* (its lifetimes in the cluster) has not ended.
+                // that one of its runs has not ended.
                 let mut runs = cluster.runs.iter();
                 if runs.any(|run| run.node_id == id && run.state() != NodeState::Gone) {
                     progress.obstacles.push(format!("node {id} does not answer"));
@@ -207,8 +206,7 @@ impl WaitArguments {
             // clap requires one of the two options.
             return Ok(Goal::All(self.definitions.clone().unwrap_or_default()));
         };
-        let checked =
-            check_apis(file).inspect_err(print::config_errors).map_err(|_| Exit::Usage)?;
+        let checked = check_apis(file).map_err(|errors| print::config_errors(&errors))?;
         if checked.api_digests.is_empty() {
             print::failure(&format!("{}: there is no API to wait for", file.display()), None);
             return Err(Exit::Usage);
@@ -221,8 +219,8 @@ impl WaitArguments {
         Ok(Goal::Apis(checked.api_digests))
     }
 
-    /// Prints the result of the last poll, and returns the exit code.
-    fn report_result(&self, progress: &WaitProgress) -> Result<Exit, Exit> {
+    /// Prints the result of the last poll. Fails unless the goal is reached.
+    fn report_result(&self, progress: &WaitProgress) -> Result<(), Exit> {
         let timeout_s = self.timeout_s;
         let file = self.api_file.as_ref().map(|file| file.display().to_string());
         let definitions = self.definitions.clone().or(file).unwrap_or_default();
@@ -236,7 +234,7 @@ impl WaitArguments {
             print::line(&format!("all running nodes serve the definitions {definitions}"))?;
         }
         if is_done {
-            return Ok(Exit::Success);
+            return Ok(());
         }
 
         let summary = if *has_failed {
@@ -244,8 +242,7 @@ impl WaitArguments {
         } else {
             format!("after {timeout_s} s, {definitions} is not live")
         };
-        print::failure(&summary, Some(&obstacles.join("\n  ")));
-        Ok(Exit::Failed)
+        Err(print::fail(Exit::Failed, &summary, Some(&obstacles.join("\n  "))))
     }
 }
 

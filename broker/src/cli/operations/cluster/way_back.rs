@@ -11,6 +11,8 @@ use posthorn_config::deployed::CatalogProblem;
 use posthorn_proto::v1::{NodeState, NodeStatus};
 use serde_json::{Value, json};
 
+use crate::cli::print;
+
 /// The release to which nodes can go back.
 const RELEASE: &str = "0.9.0";
 /// The latest protocol version that [`RELEASE`] supports.
@@ -65,7 +67,7 @@ pub(super) fn remarks(nodes: &[NodeStatus]) -> Vec<String> {
         None => vec![format!("protocol version {version}: the way back is closed")],
     };
     if !way_back.overtaken.is_empty() {
-        let nodes = named(&way_back.overtaken);
+        let nodes = print::nodes(&way_back.overtaken);
         lines.push(format!("  {SETTING} is lower at {nodes}, but the version is never lowered"));
     }
     lines
@@ -118,18 +120,18 @@ impl WayBack {
     /// Describes the event that would raise the version beyond the release.
     fn closes_when(&self) -> String {
         if !self.holding.is_empty() {
-            let holding = named(&self.holding);
+            let holding = print::nodes(&self.holding);
             let mut text = format!("you raise or remove {SETTING} at {holding}");
             // A hold ends with its node's membership, so every node should have it.
             if !self.accepting.is_empty() {
-                let accepting = named(&self.accepting);
+                let accepting = print::nodes(&self.accepting);
                 text += &format!(", or when only {accepting} would remain in the cluster");
             }
             return text;
         }
 
         if !self.at_their_latest.is_empty() {
-            let nodes = named(&self.at_their_latest);
+            let nodes = print::nodes(&self.at_their_latest);
             return format!(
                 "you upgrade {nodes} to a newer protocol, unless {SETTING} is \
                  {RELEASE_VERSION_MAX}"
@@ -138,16 +140,9 @@ impl WayBack {
         if self.unreachable.is_empty() {
             return "the leader raises the version, which it is about to do".to_owned();
         }
-        let nodes = named(&self.unreachable);
+        let nodes = print::nodes(&self.unreachable);
         format!("the version is not held by {nodes}, whose settings are unknown")
     }
-}
-
-/// Formats node IDs as `node 1` or `nodes 1, 2`.
-fn named(ids: &[u32]) -> String {
-    let noun = if ids.len() == 1 { "node" } else { "nodes" };
-    let ids: Vec<_> = ids.iter().map(u32::to_string).collect();
-    format!("{noun} {}", ids.join(", "))
 }
 
 #[cfg(test)]
