@@ -132,8 +132,8 @@ impl ConsensusService {
         encode_response(self.raft.append_entries(request).await)
     }
 
-    /// Handles the heartbeat of a run (one lifetime of a node in the cluster). If the run is
-    /// current, notes which protocol versions its node supports.
+    /// Handles the heartbeat of a [`NodeRun`]. If the run is current, notes which protocol versions
+    /// its node supports.
     async fn handle_beat(&self, from: &PeerIdentity, request: Bytes) -> Result<Bytes, Refusal> {
         let beat = wire::BeatRequest::decode(request).map_err(bad_request)?;
         let run = NodeRun { node: NodeId(beat.node), incarnation: beat.incarnation };

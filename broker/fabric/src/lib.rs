@@ -143,7 +143,7 @@ pub enum FabricError {
     Setup(String),
 }
 
-/// Selects the run (one lifetime of the peer in the cluster) and the lane that a post goes to.
+/// Selects the run and the lane that a post goes to.
 #[derive(Debug, Clone, Copy)]
 pub struct Destination {
     /// The number of the peer's run. Each later run has a higher number.

@@ -54,8 +54,7 @@ pub struct FabricSettings {
     ///
     /// Must be much longer than a node's *lease* (how long it may work without hearing from the
     /// leader). The leader evicts a node that stays away beyond its lease, and that node returns as
-    /// a new *run* (lifetime in the cluster). Once the lane is forgotten, the new run is the only
-    /// sign that the peer was away.
+    /// a new run. Once the lane is forgotten, the new run is the only sign that the peer was away.
     pub lane_forgotten_after: Duration,
     /// How long a peer that was given up may be silent before the frames that were sent to it fail.
     /// Earlier silence counts too, so the frames for a crashed peer usually fail at once.

@@ -19,8 +19,8 @@ struct DirectoryObserver {
     metrics: Arc<Metrics>,
     /// The last known leader.
     leader: Option<RaftId>,
-    /// When this node first saw each evicted run (one lifetime of a node in the cluster) that still
-    /// has connections in the directory. Those connections are called *orphans*.
+    /// When this node first saw each evicted [`NodeRun`] that still has connections in the
+    /// directory. Those connections are called *orphans*.
     orphaned_since: BTreeMap<NodeRun, Instant>,
 }
 

@@ -1,8 +1,8 @@
 //! Writes this node's changes to the replicated directory: new and closed connections, the topics
 //! (such as groups) that they receive, and which nodes keep copies of them.
 //!
-//! A *run* is one lifetime of a node in the cluster. Its changes are queued here, and proposed to
-//! the leader in batches called *updates*, one at a time.
+//! A [`NodeRun`]'s changes are queued here, and proposed to the leader in batches called *updates*,
+//! one at a time.
 
 use std::collections::VecDeque;
 use std::future::Future;

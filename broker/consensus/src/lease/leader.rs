@@ -1,9 +1,9 @@
 //! The Raft leader's duties for runs: it receives their heartbeats (*beats*), and evicts runs that
 //! stop sending them. It also hands the leadership over.
 //!
-//! A *run* is one lifetime of a node in the cluster. Each acknowledged beat extends its *lease*,
-//! the time for which it may act. The *directory*, the state that Raft replicates, records which
-//! runs are *current* and which are evicted.
+//! Each acknowledged beat extends a [`NodeRun`]'s *lease*, the time for which it may act. The
+//! *directory*, the state that Raft replicates, records which runs are *current* and which are
+//! evicted.
 //!
 //! Beats are distinct from Raft's own heartbeats, which go from the leader to its followers. A
 //! quorum confirms the leader by acknowledging those.

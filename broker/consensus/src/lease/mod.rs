@@ -1,5 +1,5 @@
-//! The *lease* (permission to act) of this node's *run* (one lifetime of the node in the cluster),
-//! and the leader's evictions of runs whose lease has ended.
+//! The *lease* (permission to act) of this node's run, and the leader's evictions of runs whose
+//! lease has ended.
 
 pub(super) mod leader;
 pub(super) mod run;

@@ -1,9 +1,8 @@
 //! Tracks whether this node may *act* (accept messages and start calls), and under which run. Any
 //! thread can read this state at any time.
 //!
-//! A *run* is one lifetime of the node in the cluster, numbered by its *incarnation*. Its *lease*
-//! is the time for which it may act without hearing from a leader. A run whose lease has ended is
-//! *paused*.
+//! A [`NodeRun`]'s *lease* is the time for which it may act without hearing from a leader. A run
+//! whose lease has ended is *paused*.
 //!
 //! Each read compares the lease's end with the clock, so a late timer cannot extend a lease.
 

@@ -69,7 +69,7 @@ enum SenderClaim {
     None,
     /// The vote at the beginning of a raft request.
     Vote,
-    /// The run (one lifetime of a node in the cluster) at the beginning of a heartbeat.
+    /// The run at the beginning of a heartbeat.
     Run,
     /// The run in a command for the directory's log.
     Command,

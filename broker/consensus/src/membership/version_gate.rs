@@ -1,6 +1,5 @@
 //! Keeps runs from joining at a protocol version, or beside a node, that this release cannot work
-//! with. A *run* is one lifetime of a node in the cluster. The rules are in
-//! [`posthorn_cluster::membership::versions`].
+//! with. The rules are in [`posthorn_cluster::membership::versions`].
 //!
 //! A new cluster starts at version 1, and a stored one may have any version. Before a node joins,
 //! it asks the leader for an index of the log. So the leader raises the version before it responds,

@@ -2,10 +2,10 @@
 //! it.
 //!
 //! A release supports a range of versions. The *directory*, the cluster's replicated state, records
-//! the version in use. The leader raises it once the current *run* (lifetime in the cluster) of
-//! every member supports a later one. It is never lowered. Features of a version are used only once
-//! the cluster uses that version. A version that is too low is raised before any run joins: see the
-//! module `version_gate`.
+//! the version in use. The leader raises it once the current [`NodeRun`] of every member supports a
+//! later one. It is never lowered. Features of a version are used only once the cluster uses that
+//! version. A version that is too low is raised before any run joins: see the module
+//! `version_gate`.
 //!
 //! A node with `cluster.protocol_version_max` *holds* the version. For a raise, it counts as if its
 //! release supported no later one.

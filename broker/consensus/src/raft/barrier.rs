@@ -31,8 +31,7 @@ pub(crate) enum BarrierKind {
     Everything,
     /// It has applied everything that was committed, and its disk has finished a sync.
     EverythingAndSync,
-    /// It knows the current runs (lifetimes in the cluster) of all nodes. This needs no disk,
-    /// unless they have changed.
+    /// It knows the current runs of all nodes. This needs no disk, unless they have changed.
     Runs,
 }
 

@@ -53,8 +53,8 @@ pub struct DeliverySettings {
     pub find_protocol: FindProtocol,
 }
 
-/// The sizes beyond which a cluster works differently, counted in *runs* (one for each running
-/// node). The simulation lowers them.
+/// The sizes beyond which a cluster works differently, counted in runs (one for each running node).
+/// The simulation lowers them.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterSizes {
     /// Up to this many runs, a client's handshake notifies all runs directly of the topics that the

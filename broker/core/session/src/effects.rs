@@ -32,7 +32,7 @@ pub struct Effects<R> {
 /// `StandbyEvent`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StandbyChange {
-    /// Names this run (one lifetime of a node in the cluster) as the standby.
+    /// Names this [`NodeRun`] as the standby.
     Name(NodeRun),
     /// Replaces the present standby by `standby`, whose copy begins with the record number `first`.
     Replace { standby: NodeRun, first: u64 },

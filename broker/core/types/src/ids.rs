@@ -12,10 +12,16 @@ use serde::Serialize;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct NodeId(pub u32);
 
-/// One run of a node: its time in the cluster from a join until it leaves or is evicted.
+/// A *run*: a node's time in the cluster, from a join until the node leaves or the leader evicts it
+/// as failed.
 ///
-/// Every restart takes a larger incarnation, so messages of an earlier run can be recognized.
-/// Everything that a node owns belongs to its run. The first incarnation is 1.
+/// A run is not the same as a process. A restart always begins a new run, but one process can have
+/// several runs, one after another. For example, a node that was cut off and evicted joins again
+/// without a restart.
+///
+/// The *incarnation* numbers the runs of a node. The first is 1, and each later run has a larger
+/// one, so messages of an earlier run can be recognized. Everything that a node owns belongs to its
+/// run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeRun {
     pub node: NodeId,

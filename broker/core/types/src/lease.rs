@@ -1,8 +1,7 @@
 //! A snapshot of this node's lease, which decides whether the node may act for its connections.
 //!
-//! A *run* of a node lasts from its join until it leaves or is evicted. The run renews its *lease*
-//! with the leader, and cannot be evicted while it holds one. A run whose lease has expired is
-//! *paused*: it keeps its sockets, but stops acting.
+//! A [`NodeRun`] renews its *lease* with the leader, and cannot be evicted while it holds one. A
+//! run whose lease has expired is *paused*: it keeps its sockets, but stops acting.
 
 use crate::ids::NodeRun;
 

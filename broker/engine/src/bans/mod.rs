@@ -76,8 +76,8 @@ impl BanService {
             return Ok(BanEffect { holds, ..BanEffect::default() });
         }
 
-        // A node may change the directory only under its *run* (its current lifetime in the
-        // cluster), and only while the leader grants it a lease.
+        // A node may change the directory only under its run, and only while the leader grants it a
+        // lease.
         let run = self.consensus.lease().held().ok_or(DeliverError::NO_QUORUM)?;
         let change = match request.ban.clone() {
             Some((ban, frame)) => {

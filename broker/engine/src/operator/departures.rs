@@ -1,5 +1,5 @@
-//! Remembers which *runs* (lifetimes of nodes in the cluster) have ended, when, and whether they
-//! were drained. The console marks them in its charts, because a node's counts end with it.
+//! Remembers which [`NodeRun`]s have ended, when, and whether they were drained. The console marks
+//! them in its charts, because a node's counts end with it.
 //!
 //! The directory records a drain and a crash alike, as an eviction. So a node that begins to drain
 //! announces that to the others. If the announcement is lost, its departure looks like a crash.

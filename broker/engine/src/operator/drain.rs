@@ -31,8 +31,8 @@ pub(super) struct AllowedDrains(BTreeMap<u32, AllowedDrain>);
 
 /// A drain that was allowed, and that its node may not report yet.
 struct AllowedDrain {
-    /// Identifies the node's *run* (its lifetime in the cluster) when the drain was allowed. The
-    /// drain is over once the node reports another incarnation.
+    /// Identifies the node's run when the drain was allowed. The drain is over once the node
+    /// reports another incarnation.
     incarnation: u32,
     at: Instant,
 }

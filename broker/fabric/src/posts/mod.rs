@@ -43,7 +43,7 @@ pub(super) struct Lanes {
     /// The queue of each lane. The tasks of all lanes start when the first frame is posted.
     queues: OnceLock<Vec<LaneQueue>>,
     /// The lowest incarnation of the peer whose frames are still sent (see `give_up`). An
-    /// *incarnation* is the number of one lifetime of the peer in the cluster.
+    /// *incarnation* is the number of one run of the peer.
     live_incarnation: watch::Sender<u32>,
 }
 

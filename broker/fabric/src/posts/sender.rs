@@ -6,10 +6,9 @@
 //! *session* (the numbering of its frames) outlives the stream, so that the lane can resume on
 //! another connection.
 //!
-//! Each frame is for one *incarnation* of the peer: one lifetime in the cluster, from its join
-//! until it leaves or is evicted. Once this node *gives up* an incarnation, the queued frames for
-//! it fail. Frames that were sent fail only if the peer does not respond, because a peer that
-//! leaves after a drain still answers them.
+//! Each frame is for one run of the peer, which its *incarnation* identifies. Once this node *gives
+//! up* an incarnation, the queued frames for it fail. Frames that were sent fail only if the peer
+//! does not respond, because a peer that leaves after a drain still answers them.
 //!
 //! ```text
 //!   Detached --something to send--> Attaching --attached--> Attached

@@ -69,8 +69,7 @@ pub struct StoreIdentity {
     pub raft_id: RaftId,
     /// The node's cluster. `None` until it has formed or joined one.
     pub cluster_id: Option<ClusterId>,
-    /// The number of the node's latest lifetime in the cluster with this directory. `None` before
-    /// the first.
+    /// The number of the node's latest run with this directory. `None` before the first.
     pub incarnation: Option<u32>,
 }
 

@@ -195,8 +195,8 @@ impl LogStore {
         self.save(WriteOperation::SaveCluster(cluster_id)).await
     }
 
-    /// Saves the *incarnation*, the number of this node's new lifetime in the cluster. Returns when
-    /// this is on the disk.
+    /// Saves the *incarnation*, the number of this node's new run. Returns when this is on the
+    /// disk.
     pub async fn save_incarnation(&self, incarnation: u32) -> io::Result<()> {
         self.save(WriteOperation::SaveIncarnation(incarnation)).await
     }

@@ -31,9 +31,8 @@ impl RequestMeta {
     }
 }
 
-/// The *run* (one lifetime of a node in the cluster) that sent an event, and the event's sequence
-/// number within the connection. With these, a backend can tell the late events of a run that was
-/// cut off from those of its successor.
+/// The [`NodeRun`] that sent an event, and the event's sequence number within the connection. With
+/// these, a backend can tell the late events of a run that was cut off from those of its successor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventOrigin {
     pub run: NodeRun,

@@ -8,9 +8,8 @@
 //!
 //! The call first marks the stage as closing. It waits until the stage's connections have ended and
 //! their `$disconnect` calls are done. Then it deletes the stage's *histories* (its stored
-//! messages), removes the stage, and waits until every *run* (one lifetime of a node in the
-//! cluster) has stopped serving it. Backends can publish until then, so the histories are deleted
-//! once more at the end.
+//! messages), removes the stage, and waits until every [`NodeRun`] has stopped serving it. Backends
+//! can publish until then, so the histories are deleted once more at the end.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! The steps of one call that deploys a new document (the definition of an API) to all nodes. A
-//! *run* is one lifetime of a node in the cluster.
+//! The steps of one call that deploys a new document (the definition of an API) to all nodes.
 //!
 //! ```text
 //! every run tries the document ──> the log gets the change ──> every run serves it

@@ -1,10 +1,9 @@
 //! Records which runs keep the histories of which topics. This is a part of the directory.
 //!
-//! A *history* is the stored messages of a *topic* (a group or another target of publishes), and a
-//! *run* is one lifetime of a node. Topics are hashed into *partitions*. The *primary* of a
-//! partition is the run that numbers its messages. The *standby* keeps a copy, to take over if the
-//! primary fails. A standby is named only while it has every message that the primary has delivered
-//! or acknowledged.
+//! A *history* is the stored messages of a *topic* (a group or another target of publishes). Topics
+//! are hashed into *partitions*. The *primary* of a partition is the [`NodeRun`] that numbers its
+//! messages. The *standby* keeps a copy, to take over if the primary fails. A standby is named only
+//! while it has every message that the primary has delivered or acknowledged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

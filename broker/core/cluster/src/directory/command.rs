@@ -1,8 +1,8 @@
 //! The commands of the directory's replicated log, and their results.
 //!
-//! A *run* is one lifetime of a node. A connection's *standby* is the run that keeps a copy of it,
-//! and takes over if the owner fails. A *topic* is a target of publishes, such as a group. A
-//! *context* is the data that a connection's `$disconnect` call needs.
+//! A connection's *standby* is the [`NodeRun`] that keeps a copy of it, and takes over if the owner
+//! fails. A *topic* is a target of publishes, such as a group. A *context* is the data that a
+//! connection's `$disconnect` call needs.
 
 use std::sync::Arc;
 

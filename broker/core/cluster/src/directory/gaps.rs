@@ -1,11 +1,10 @@
 //! Keeps the *gap marks* that stored logs and snapshots contain, and that nodes of release 0.9.0
 //! propose. This is a part of the replicated directory.
 //!
-//! A mark records that a *run* (one lifetime of a node) has accepted messages which may not have
-//! reached another *cell* (a linked cluster). This node neither sets nor reads marks, because cells
-//! copy missing messages to each other. It only applies their changes, so that its replica equals
-//! those of all other nodes. The marks that remain after an upgrade have no effect, and nothing
-//! adds to them.
+//! A mark records that a [`NodeRun`] has accepted messages which may not have reached another
+//! *cell* (a linked cluster). This node neither sets nor reads marks, because cells copy missing
+//! messages to each other. It only applies their changes, so that its replica equals those of all
+//! other nodes. The marks that remain after an upgrade have no effect, and nothing adds to them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

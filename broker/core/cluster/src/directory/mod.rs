@@ -2,10 +2,9 @@
 //! holds the bans, the deployments, and the assignments that say which nodes store the messages of
 //! which topics.
 //!
-//! A *run* is one lifetime of a node in the cluster, numbered by its *incarnation*. It is *current*
-//! from its join until its *eviction*, when it has left or the leader considers it dead. An *entry*
-//! is the record of one connection. A *topic* is a group, a user or a *stage* (one instance of an
-//! API, such as `chat/prod`), as the target of a publish.
+//! A [`NodeRun`] is *current* from its join until its *eviction*, when it has left or the leader
+//! considers it dead. An *entry* is the record of one connection. A *topic* is a group, a user or a
+//! *stage* (one instance of an API, such as `chat/prod`), as the target of a publish.
 //!
 //! Raft replicates this state. It uses no clock, randomness or I/O: replicas that apply the same
 //! commands in the same order are equal.

@@ -1,5 +1,5 @@
-//! Finds the *orphans* in the directory: the connections of *evicted runs*. A run is one lifetime
-//! of a node in the cluster. It is evicted when it has left or failed.
+//! Finds the *orphans* in the directory: the connections of *evicted runs*. A [`NodeRun`] is
+//! evicted when it has left or failed.
 //!
 //! The directory changes during the scan. It is divided into copy-on-write *shards*, and the scan
 //! holds one shard at a time. A clone of the whole directory would be simpler. But the clients of

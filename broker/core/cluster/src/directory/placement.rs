@@ -2,8 +2,7 @@
 //! nodes that could be a *standby*: one that keeps a copy of a connection or of stored messages,
 //! and takes over after a failure.
 //!
-//! A *run* is one lifetime of a node. It is *current* until it is *evicted*, because it has left or
-//! failed.
+//! A [`NodeRun`] is *current* until it is *evicted*, because it has left or failed.
 
 use std::sync::Arc;
 

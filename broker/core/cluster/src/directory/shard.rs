@@ -27,8 +27,7 @@ pub type ConnectionContext = Arc<[u8]>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectoryEntry {
     pub owner: NodeRun,
-    /// The run (one lifetime of a node in the cluster) that keeps a copy of the connection, to take
-    /// over if the owner fails.
+    /// The [`NodeRun`] that keeps a copy of the connection, to take over if the owner fails.
     pub standby: Option<NodeRun>,
     pub context: ConnectionContext,
 }

@@ -1,5 +1,5 @@
-//! The set of *topics* (targets of publishes, such as groups) for which one run (one lifetime of a
-//! node in the cluster) has connections. Each user is a topic, so there can be millions.
+//! The set of *topics* (targets of publishes, such as groups) for which one run has connections.
+//! Each user is a topic, so there can be millions.
 //!
 //! The set is stored in small chunks that are copied on write. Cloning is cheap. After that, a
 //! change copies the list of chunks once, and one chunk. So a snapshot does not stall Raft.

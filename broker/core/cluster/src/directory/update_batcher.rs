@@ -1,5 +1,5 @@
-//! Collects the changes that this run (one lifetime of a node) has to write to the directory (the
-//! replicated record of all connections), and batches them into updates.
+//! Collects the changes that this [`NodeRun`] has to write to the directory (the replicated record
+//! of all connections), and batches them into updates.
 //!
 //! Only one update is in flight at a time, so updates cannot overtake each other. Connections that
 //! open or close meanwhile are batched in the next update: one Raft log entry for all of them.

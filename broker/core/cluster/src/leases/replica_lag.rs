@@ -8,8 +8,7 @@
 //! * After a lag of half the node timeout, the replica counts as *behind*.
 //! * It recovers after several *proofs* in a row. A proof is a new index that it reaches within a
 //!   quarter of the node timeout.
-//! * If its lags add up to four node timeouts before it keeps up again, the node gives up its *run*
-//!   (its current lifetime in the cluster).
+//! * If its lags add up to four node timeouts before it keeps up again, the node gives up its run.
 //!
 //! Other modules deal with the effects of a lag:
 //!

@@ -3,8 +3,8 @@
 //! A member is identified by its data directory (`DiskId`), not by its node. So a node that returns
 //! with a new disk is a different member.
 //!
-//! A *run* is one lifetime of a node. The cluster's replicated `Directory` records each node's
-//! current run, and the data directory that this run uses.
+//! The cluster's replicated `Directory` records each node's current run, and the data directory
+//! that this run uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 

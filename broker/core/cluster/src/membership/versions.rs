@@ -2,7 +2,7 @@
 //! releases of the other nodes.
 //!
 //! A directory begins at version 1, and a stored one may have any version. Both can be below the
-//! lowest version that this release supports. A *run* is one lifetime of a node in the cluster.
+//! lowest version that this release supports.
 //!
 //! Invariants:
 //!

@@ -1,10 +1,10 @@
 //! Waits until a committed change of a ban is in effect at all nodes, so that none has a banned
 //! connection left.
 //!
-//! This node asks each *run* (one lifetime of a node) to close its banned connections, and to
-//! report. One *round* of such requests is not enough: a connection could move from a run that has
-//! not been asked yet to one that has already responded. So each run also counts how often a banned
-//! connection has moved. The call ends after two rounds in a row with the same runs and counts.
+//! This node asks each [`NodeRun`] to close its banned connections, and to report. One *round* of
+//! such requests is not enough: a connection could move from a run that has not been asked yet to
+//! one that has already responded. So each run also counts how often a banned connection has moved.
+//! The call ends after two rounds in a row with the same runs and counts.
 //!
 //! The steps of a round:
 //!

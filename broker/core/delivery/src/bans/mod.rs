@@ -205,8 +205,8 @@ impl<H: Host> BanEnforcer<H> {
         }
     }
 
-    /// Handles the request that confirms a ban, sent to `run` (one lifetime of this node). Responds
-    /// once the replica has all bans, and this ban's local connections have ended or moved.
+    /// Handles the request that confirms a ban, sent to `run`. Responds once the replica has all
+    /// bans, and this ban's local connections have ended or moved.
     pub(crate) fn on_request(self: &Arc<Self>, run: NodeRun, name: BanName, then: BoxThen<Reply>) {
         let Ok(subject) = name.subject.parse() else {
             then(Verdict::Refused.into());

@@ -35,7 +35,7 @@ const STORED_USER_BYTES_MAX: usize = 8 * 1024;
 /// A client that this node has authenticated.
 pub struct NewConnection<H: Host> {
     pub info: ConnectionInfo,
-    /// The current run of this node. A *run* is one lifetime of a node in the cluster.
+    /// The current [`NodeRun`] of this node.
     pub owner: NodeRun,
     /// The state of a client of a *hub*, the endpoint for libraries that speak Web PubSub's
     /// protocols. `None` for other clients.

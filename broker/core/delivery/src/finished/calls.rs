@@ -6,9 +6,8 @@
 //! detect the duplicate, because the late attempt may reach connections that no other attempt has
 //! reached.
 //!
-//! All attempts have the same idempotency key. So all *runs* (one lifetime of a node) learn the key
-//! before the backend learns of its success. The node that would perform an attempt first checks
-//! the key.
+//! All attempts have the same idempotency key. So all [`NodeRun`]s learn the key before the backend
+//! learns of its success. The node that would perform an attempt first checks the key.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,8 +1,8 @@
 //! Remembers *final closes*: those by which a backend has closed a connection for good. A client
 //! that has missed the Close frame learns of it when it tries to resume, at any node.
 //!
-//! The node that has the connection notifies all current *runs* (one lifetime of a node). A run
-//! *fetches* the closes from another run, page by page, in two cases:
+//! The node that has the connection notifies all current [`NodeRun`]s. A run *fetches* the closes
+//! from another run, page by page, in two cases:
 //!
 //! * It is new, and so has missed the earlier closes.
 //! * It has *paused*: it was without its lease (the cluster's permission to act), as in a stall. A

@@ -4,9 +4,9 @@
 //!
 //! * For a connection that this node owns, it is the time of the last message.
 //! * For a *copy* of another node's connection, which this node keeps in order to take over, it is
-//!   the owner's *run* (one lifetime of a node). That holds only while the copy is *at rest*, which
-//!   means that no takeover has begun. A copy at rest gets large broadcasts from [the
-//!   log](crate::local::broadcast_log), so a broadcast need not lock it.
+//!   the owner's [`NodeRun`]. That holds only while the copy is *at rest*, which means that no
+//!   takeover has begun. A copy at rest gets large broadcasts from
+//!   [the log](crate::local::broadcast_log), so a broadcast need not lock it.
 //!
 //! The two meanings can share a word, because a copy exchanges no messages with a client.
 

@@ -1,9 +1,9 @@
 //! Changes of this node's members, queued for the nodes that watch them.
 //!
 //! A *watch* shows the members of a topic (such as a group) at all nodes. A *feed* supplies one
-//! watch with the members at this node, during one *run* (one lifetime of this node). Its updates
-//! are numbered. The first updates are a *list* of all members, in as many parts as it needs. The
-//! later ones report changes.
+//! watch with the members at this node, during one [`NodeRun`]. Its updates are numbered. The first
+//! updates are a *list* of all members, in as many parts as it needs. The later ones report
+//! changes.
 //!
 //! This file only queues. A feed's *sender*, in `watches`, takes one update at a time with
 //! [`Feed::next`], and sends it. If the watcher is too slow, the queued changes are dropped, and

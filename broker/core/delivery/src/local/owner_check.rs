@@ -4,7 +4,7 @@
 //! Another node may have taken the connection over without this node knowing, and two nodes must
 //! never act for one client. So this node needs:
 //!
-//! * its *lease*, during which the cluster does not evict this *run* (one lifetime of a node), and
+//! * its *lease*, during which the cluster does not evict this [`NodeRun`], and
 //! * a [permit](posthorn_session::copies::permit), if the connection has a *standby* (a node that
 //!   keeps a copy of it). The permit is the standby's promise not to take over for a while.
 //!

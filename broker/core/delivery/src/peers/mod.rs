@@ -1,7 +1,7 @@
 //! Sends requests to the other nodes, and knows which runs there are.
 //!
-//! A *run* is one lifetime of a node in the cluster. It is *current* until it leaves or is evicted,
-//! and *silent* while it does not respond (see [`monitor`]).
+//! A [`NodeRun`] is *current* until it leaves or is evicted, and *silent* while it does not respond
+//! (see [`monitor`]).
 
 pub(crate) mod monitor;
 pub mod request;

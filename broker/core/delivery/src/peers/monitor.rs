@@ -1,10 +1,9 @@
 //! Notices within about half a second that a node has stopped responding, long before it is
 //! evicted.
 //!
-//! A *run* (one lifetime of a node in the cluster) is *silent* if requests to it have had no
-//! response for a moment, and a *probe* gets none either. A probe is a request that only asks for a
-//! sign of life. Nodes respond to probes on a separate thread, so a node that is only busy is not
-//! silent.
+//! A [`NodeRun`] is *silent* if requests to it have had no response for a moment, and a *probe*
+//! gets none either. A probe is a request that only asks for a sign of life. Nodes respond to
+//! probes on a separate thread, so a node that is only busy is not silent.
 //!
 //! A *sign of life* is a response of the run to a probe, or to a request that the monitor was told
 //! to expect. It ends the silence.

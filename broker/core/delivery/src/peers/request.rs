@@ -1,7 +1,7 @@
 //! The requests between nodes, and their responses. The `Host` encodes and sends them.
 //!
-//! A request is addressed to a *run*: one lifetime of a node in the cluster. A *topic* is the
-//! target of a publish, such as a group. A *watch* shows the members of a topic at all nodes.
+//! A request is addressed to a [`NodeRun`]. A *topic* is the target of a publish, such as a group.
+//! A *watch* shows the members of a topic at all nodes.
 
 use std::borrow::Cow;
 use std::sync::OnceLock;

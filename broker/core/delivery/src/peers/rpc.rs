@@ -72,8 +72,8 @@ pub(crate) fn is_done(reply: &Result<Reply, PostError>) -> bool {
     reply.as_ref().is_ok_and(|reply| reply.verdict() == Verdict::Done)
 }
 
-/// Encodes a run (one lifetime of a node) as one number: the node in the upper 32 bits, and the
-/// incarnation in the lower.
+/// Encodes a [`NodeRun`] as one number: the node in the upper 32 bits, and the incarnation in the
+/// lower.
 pub(crate) fn pack(run: NodeRun) -> u64 {
     u64::from(run.node.0) << 32 | u64::from(run.incarnation)
 }

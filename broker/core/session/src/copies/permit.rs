@@ -31,8 +31,8 @@ pub enum Permit {
     /// The node must wait until the standby has responded, or the cluster has decided which node is
     /// the owner.
     Pending,
-    /// The node may never act for the connection again: the connection has moved, or the run (one
-    /// lifetime of the node in the cluster) that owned it is over.
+    /// The node may never act for the connection again: the connection has moved, or the run that
+    /// owned it is over.
     Lost,
 }
 

@@ -87,8 +87,8 @@ pub enum StandbyEvent {
     /// the copy had joined the connection's groups and other topics. `is_flushed` says whether the
     /// owner has got them all. `first` is the copy's first record.
     Flushed { first: u64, is_flushed: bool },
-    /// This run (one lifetime of a node in the cluster) must no longer be the standby: it was
-    /// evicted or is silent, or the connection has ended.
+    /// This [`NodeRun`] must no longer be the standby: it was evicted or is silent, or the
+    /// connection has ended.
     Failed(NodeRun),
     /// The directory names this run as the standby.
     Named(NodeRun),

@@ -21,7 +21,7 @@ pub(crate) const UNKNOWN_EVENTS_MAX: u64 = 1 << 32;
 /// The part of a session that only a copy has.
 pub(crate) struct Standby {
     pub(crate) messages: CopiedMessages,
-    /// The run (one lifetime of a node in the cluster) that owns the connection.
+    /// The [`NodeRun`] that owns the connection.
     pub(crate) owner: NodeRun,
     /// When the last record arrived.
     pub(crate) copied_at: Instant,

@@ -1,9 +1,8 @@
 //! The members of a *topic*, such as a group, on all nodes. A node that *watches* the topic keeps
 //! this view, to report joins and leaves to backends or clients.
 //!
-//! Each *run* (a node's time in the cluster, from its join until it leaves or is evicted) first
-//! sends a list of its own members, in one or more updates, and then every change. It numbers the
-//! updates, because it repeats an update whose outcome is unknown.
+//! Each [`NodeRun`] first sends a list of its own members, in one or more updates, and then every
+//! change. It numbers the updates, because it repeats an update whose outcome is unknown.
 //!
 //! The difficulty is that a connection can move to another node. The updates of different runs have
 //! no order, and a former *owner* (the node that serves the connection) may not know of the move

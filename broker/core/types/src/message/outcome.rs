@@ -2,9 +2,8 @@
 //! group), and for a request to another node.
 //!
 //! The *owner* of a connection is the node that holds it. Its *standby* is a node that keeps a
-//! *copy* of it, and takes over if the owner fails. A *run* is a node's time in the cluster, from
-//! its join until it leaves or is evicted. A *cell* is one of several linked clusters. A topic's
-//! *history* stores its recent messages, or the latest *value* of each key.
+//! *copy* of it, and takes over if the owner fails. A *cell* is one of several linked clusters. A
+//! topic's *history* stores its recent messages, or the latest *value* of each key.
 
 use std::sync::Arc;
 use std::time::Duration;

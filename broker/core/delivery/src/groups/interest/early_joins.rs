@@ -6,10 +6,10 @@
 //! connection, so all nodes must know of them. But waiting for a second commit would slow the
 //! handshake.
 //!
-//! So the connection's *owner* (the node that serves it) notifies all other *runs* (lifetimes of a
-//! node in the cluster) directly of these *early joins*. That takes a round trip, but no disk. A
-//! run remembers the joins until it has *settled* with the owner: the owner confirms that its early
-//! joins are committed, and the run's *replica* of the directory catches up.
+//! So the connection's *owner* (the node that serves it) notifies all other [`NodeRun`]s directly
+//! of these *early joins*. That takes a round trip, but no disk. A run remembers the joins until it
+//! has *settled* with the owner: the owner confirms that its early joins are committed, and the
+//! run's *replica* of the directory catches up.
 //!
 //! * A handshake ends early only if every run that the owner knows has acknowledged its joins.
 //!   Otherwise it waits for the commit.

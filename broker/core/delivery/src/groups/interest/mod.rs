@@ -1,6 +1,5 @@
 //! Knows which nodes have members of a *topic* (a group, a user or a whole stage), and notifies the
-//! other nodes of this node's topics. A node is identified by its *run*, one lifetime of its
-//! process.
+//! other nodes of this node's topics. A node is identified by its [`NodeRun`].
 //!
 //! The cluster's replicated *directory* has these facts. But an update takes time to commit, and a
 //! node's *replica* of the directory may be behind. Two mechanisms avoid waiting for it:

@@ -5,8 +5,8 @@
 //! publish normally waits for a *synchronization*, in which the leader confirms that the replica is
 //! up to date.
 //!
-//! A *publisher lease* avoids that wait. It is a promise of all other *runs* (lifetimes of a node
-//! in the cluster) to notify the lease's *holder* directly of their new topics:
+//! A *publisher lease* avoids that wait. It is a promise of all other [`NodeRun`]s to notify the
+//! lease's *holder* directly of their new topics:
 //!
 //! * A busy publisher asks all runs for a lease, and then synchronizes its replica once. It repeats
 //!   this while it stays busy.

@@ -1,8 +1,8 @@
 //! Marks the outcome of a request as uncertain if its sender is evicted while the request is in
 //! flight.
 //!
-//! The sender is a *run*: one lifetime of a node in the cluster. The leader *evicts* a run that
-//! seems to have failed, but its requests may still be on their way.
+//! The sender is a [`NodeRun`]. The leader *evicts* a run that seems to have failed, but its
+//! requests may still be on their way.
 //!
 //! That matters for a member that moves to another node. Before it may move, its owner waits for
 //! all publishes in flight, which is called a [flush](crate::resuming::standby::flush). A flush

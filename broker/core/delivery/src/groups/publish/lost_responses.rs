@@ -1,10 +1,9 @@
 //! Decides whether a client's publish succeeds, although another node has not responded to it.
 //!
-//! That node has probably restarted, so the cluster will soon declare the end of its *run* (one
-//! lifetime of the node in the cluster). Each of the run's connections then either ends, or
-//! continues at its *standby*: a node that keeps a copy of the connection, and also gets the
-//! publish. Nobody has missed the message, so the publish waits for the end of the run, and
-//! succeeds.
+//! That node has probably restarted, so the cluster will soon declare the end of its [`NodeRun`].
+//! Each of the run's connections then either ends, or continues at its *standby*: a node that keeps
+//! a copy of the connection, and also gets the publish. Nobody has missed the message, so the
+//! publish waits for the end of the run, and succeeds.
 //!
 //! There is one exception. A run asks for a [flush](crate::resuming::standby::flush) before it
 //! gives a connection a new standby. If it has done so since the publish was sent, the new standby

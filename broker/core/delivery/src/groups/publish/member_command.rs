@@ -59,8 +59,8 @@ struct MemberFindings<H: Host> {
 }
 
 impl<H: Host> MemberCommand<H> {
-    /// Prepares a request for the members of `run`, which is this node's current run (its lifetime
-    /// in the cluster). `then` gets the total of their outcomes.
+    /// Prepares a request for the members of `run`, which is this node's current [`NodeRun`].
+    /// `then` gets the total of their outcomes.
     pub(super) fn new(
         local: &Arc<LocalConnections<H>>,
         commands: &Arc<Commands<H>>,

@@ -6,10 +6,10 @@
 //! (each run)                               (the watching node)
 //! ```
 //!
-//! The watching node asks each *run* (one lifetime of a node in the cluster) for a *feed*: the list
-//! of that run's members, followed by their changes. A *subscription* combines the feeds of one
-//! watch, and the watch's *reader* takes the result. This file has both sides. A periodic *review*
-//! adapts the watches and feeds to runs that have begun or ended.
+//! The watching node asks each [`NodeRun`] for a *feed*: the list of that run's members, followed
+//! by their changes. A *subscription* combines the feeds of one watch, and the watch's *reader*
+//! takes the result. This file has both sides. A periodic *review* adapts the watches and feeds to
+//! runs that have begun or ended.
 //!
 //! * The first list includes every connection that joined before the watch began. For that, this
 //!   node's *replica* of the cluster's directory is first brought up to date, so that it names

@@ -2,10 +2,9 @@
 //! were asked, the combined view of their members, and the changes that the watch's *reader* has
 //! not taken yet.
 //!
-//! Each *run* (one lifetime of a node in the cluster) sends a *feed*: the list of its members,
-//! followed by their changes. The reader first gets one list of all members, once all runs have
-//! sent theirs, and then only changes. That *first list* is collected in slices, over several
-//! calls.
+//! Each [`NodeRun`] sends a *feed*: the list of its members, followed by their changes. The reader
+//! first gets one list of all members, once all runs have sent theirs, and then only changes. That
+//! *first list* is collected in slices, over several calls.
 //!
 //! While a connection moves, it may be in doubt which run owns it. The *directory*, the cluster's
 //! replicated record of connections, then decides. `DirectoryFacts` gives access to it.

@@ -2,7 +2,7 @@
 //! that are placed together. A partition has a *primary* node, and a *standby* with a *copy*, to
 //! which the primary sends each change in a *record*.
 //!
-//! Nodes are identified by their *run*, one lifetime of their process.
+//! Nodes are identified by their [`NodeRun`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

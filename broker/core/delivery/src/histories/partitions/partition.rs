@@ -33,7 +33,7 @@ const COPY_PIECE_BYTES: usize = 64 * 1024;
 /// A set of histories that share a primary and a standby, as this node has it.
 #[derive(Default)]
 pub(super) struct Partition {
-    /// The *run* (lifetime in the cluster) of this node to which all other fields belong.
+    /// The [`NodeRun`] of this node to which all other fields belong.
     pub(super) run: Option<NodeRun>,
     pub(super) role: PartitionRole,
     pub(super) term: u64,

@@ -70,8 +70,7 @@ const MEMBER_CHECK_INTERVAL_S: u32 = 10;
 const STANDBY_CATCH_UP_DELAY: Duration = Duration::from_secs(10);
 
 impl<H: Host> Partitions<H> {
-    /// Handles a call for a history. `run` is the lifetime of this node to which the call is
-    /// addressed.
+    /// Handles a call for a history. `run` is the run of this node to which the call is addressed.
     pub(crate) fn on_call(self: &Arc<Self>, run: NodeRun, call: Call, then: BoxThen<Reply>) {
         self.perform(run, call, CallSource::Caller, then);
     }

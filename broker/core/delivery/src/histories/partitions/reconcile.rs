@@ -2,9 +2,9 @@
 //! nodes that fail or leave, and distributes the partitions evenly.
 //!
 //! The *primary* of a partition sends each change as a *record* to its *standby*, over a *link*.
-//! The cluster's directory *names* both by their *run* (one lifetime of a node), under a *term*
-//! that grows with each new primary. To *reconcile* a partition is to compare the directory with
-//! this node's role, and to propose the next change of the directory:
+//! The cluster's directory *names* both by their [`NodeRun`], under a *term* that grows with each
+//! new primary. To *reconcile* a partition is to compare the directory with this node's role, and
+//! to propose the next change of the directory:
 //!
 //! * `Claim`: a node becomes the primary of a partition that has no nodes.
 //! * `TakeOver`: the standby replaces a primary that has failed.

@@ -2,8 +2,8 @@
 //!
 //! A *receipt* says that a client has acknowledged a message. The message is identified by its
 //! *position* in the history that stores it. A publisher's node asks for the receipt repeatedly,
-//! and is identified by its *run* (one lifetime of a node). The receipt and the request may arrive
-//! here in either order.
+//! and is identified by its [`NodeRun`]. The receipt and the request may arrive here in either
+//! order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};

@@ -11,7 +11,7 @@
 //!
 //! The client's node does not know which node waits for the receipt. So both turn to the message's
 //! *keepers*: the two nodes that store its history, as primary and as standby. One keeper may fail.
-//! Nodes are addressed by their *run* (one lifetime of a node).
+//! Nodes are addressed by their [`NodeRun`].
 //!
 //! Invariants:
 //!

@@ -70,7 +70,7 @@ struct DroppedRule {
 pub(super) struct NodeRules {
     pub(super) run: NodeRun,
     pub(super) rules: Rules,
-    /// The last time at which the cluster's directory listed the run (this lifetime of the node).
+    /// The last time at which the cluster's directory listed the [`NodeRun`].
     pub(super) seen_at: Instant,
 }
 
@@ -115,7 +115,7 @@ impl KnownRules {
     pub(super) fn store(&mut self, new: NodeRules, is_run_over: impl FnOnce() -> bool) -> bool {
         let is_outdated = match self.of_nodes.get(&new.run.node) {
             Some(known) if known.run == new.run => known.rules.number >= new.rules.number,
-            // The rules come from another lifetime of that node, which may be an earlier one.
+            // The rules come from another run of that node, which may be an earlier one.
             Some(_) => is_run_over(),
             None => false,
         };

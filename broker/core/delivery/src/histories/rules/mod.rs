@@ -8,8 +8,7 @@
 //! So nodes exchange their rules, and a topic has a history if any node or *cell* (linked cluster)
 //! has a rule for it. A node's own rule takes precedence. A rule that is in force, but not in this
 //! node's settings, is *foreign*. Other nodes learn a new rule within a round trip. A new process
-//! asks them for their rules before it publishes. Nodes are identified by their *run*, one lifetime
-//! in the cluster.
+//! asks them for their rules before it publishes. Nodes are identified by their [`NodeRun`].
 //!
 //! When the last node drops a rule, the rule *lapses*. Each node then reports a `Lapse` to the
 //! component that stores its histories.
