@@ -2,10 +2,9 @@
 //! membership in the cluster. The directory is replicated by openraft, and stored in sled. Only
 //! this crate uses these two.
 //!
-//! A *run* is one lifetime of a node in the cluster, from its join until it leaves or the leader
-//! evicts it as failed. It renews its *lease* (its permission to act) with *beats*, which are
-//! heartbeats to the leader. An evicted run is *fenced*: its node must end everything that the run
-//! owned. Each node has a *replica* of the directory.
+//! A [`NodeRun`] renews its *lease* (its permission to act) with *beats*, which are heartbeats to
+//! the leader. An evicted run is *fenced*: its node must end everything that the run owned. Each
+//! node has a *replica* of the directory.
 //!
 //! * Reads are local: [`Consensus::replica`]. [`Consensus::barrier`] waits until the replica has
 //!   caught up.
@@ -36,7 +35,7 @@ use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{Fatal, RaftError};
 use openraft::{Config as RaftConfig, SnapshotPolicy};
-use posthorn_cluster::directory::{Applied, BanChange, DirectoryCommand};
+use posthorn_cluster::directory::{Applied, BanChange, DirectoryCommand, RunRecord};
 use posthorn_cluster::leases::run_lifecycle::LeaseTiming;
 use posthorn_cluster::membership::zones::Zones;
 use posthorn_config::node::{ClusterSettings, NodeSettings};
@@ -332,10 +331,7 @@ impl Consensus {
     /// Returns how to reach a run. `None` once the directory has dropped it, because it and all its
     /// connections have ended.
     pub fn peer(&self, run: NodeRun) -> Option<Peer> {
-        self.replica.read(|directory| {
-            let known = directory.run(run)?;
-            Some(Peer { node: run.node, disk: known.disk, address: known.fabric_address.clone() })
-        })
+        self.replica.read(|directory| Some(peer_of(run, directory.run(run)?)))
     }
 
     pub fn lease(&self) -> &LeaseState {
@@ -502,16 +498,10 @@ impl StartedConsensus {
         spawn(Box::pin(async { drop(elections.campaign().await) }));
 
         // The services behind this node's reads and writes.
-        for barrier in [
-            consensus.barrier.clone(),
-            consensus.runs_barrier.clone(),
-            consensus.proof_barrier.clone(),
-        ] {
-            spawn(Box::pin(barrier.serve(
-                consensus.proposals.clone(),
-                consensus.replica.clone(),
-                store.clone(),
-            )));
+        for barrier in [&consensus.barrier, &consensus.runs_barrier, &consensus.proof_barrier] {
+            let proposals = consensus.proposals.clone();
+            let replica = consensus.replica.clone();
+            spawn(Box::pin(barrier.clone().serve(proposals, replica, store.clone())));
         }
         let registrar = consensus.registrar.clone();
         let events = consensus.lifecycle_events.clone();
@@ -617,6 +607,11 @@ fn open_log(data_dir: &Path, version_max: u32) -> Result<LogStore, StoreError> {
     }
 }
 
+/// Returns the peer at which `run` can be called. `record` is the directory's record of the run.
+fn peer_of(run: NodeRun, record: &RunRecord) -> Peer {
+    Peer { node: run.node, disk: record.disk, address: record.fabric_address.clone() }
+}
+
 /// Returns how long a leader counts itself as leading after it sent a heartbeat that a quorum has
 /// acknowledged. This must exceed two round trips.
 fn quorum_silence_max(settings: &ClusterSettings) -> Duration {
@@ -636,7 +631,11 @@ async fn start_raft(
     let raft_id = store.identity().raft_id;
     let config = raft_config(settings).map_err(|error| failed(&error))?;
     let addresses = MemberAddresses::default();
-    let network = FabricNetwork::new(fabric.clone(), addresses.clone(), machine.replica());
+    let network = FabricNetwork {
+        fabric: fabric.clone(),
+        addresses: addresses.clone(),
+        replica: machine.replica(),
+    };
     let raft = Raft::new(raft_id, Arc::new(config), network, store, machine).await;
     let raft = raft.map_err(|error| match error {
         RaftError::Fatal(Fatal::StorageError(error)) => {

@@ -2,9 +2,9 @@
 //! for the committed index, and heartbeats (*beats*). If this node is the leader, the request is a
 //! local call. Each function makes one attempt, and the caller decides whether to retry.
 //!
-//! A *run* is one lifetime of a node in the cluster. Its beats renew its *lease*, which is its
-//! permission to act. The leader's response also has news of the other nodes: their zones, which
-//! are shutting down, and which lag behind the log. [`LeaderClient`] keeps that news for queries.
+//! A run's beats renew its *lease*, which is its permission to act. The leader's response also has
+//! news of the other nodes: their zones, which are shutting down, and which lag behind the log.
+//! [`LeaderClient`] keeps that news for queries.
 //!
 //! `LeaderClient` also gives access to this node's own leadership, so that a node can hand it over
 //! before a shutdown.
@@ -27,7 +27,7 @@ use prost::Message as _;
 
 use crate::lease::leader::Leadership;
 use crate::raft::elections::Elections;
-use crate::raft::requests::{LeaderRequestError, commit, not_leading};
+use crate::raft::requests::{LeaderRequestError, commit, not_leading, unknown};
 use crate::raft::types::{ClusterId, Raft};
 use crate::rejections::{NOT_A_MEMBER, NOT_LEADER};
 use crate::wire::Wire;
@@ -92,7 +92,7 @@ impl LeaderClient {
             // A response counts, even if another node leads by now.
             biased;
             response = request => response,
-            () = deposed => Err(LeaderRequestError::Unknown("another node has become the leader".to_owned())),
+            () = deposed => Err(unknown("another node has become the leader")),
         }
     }
 
@@ -106,16 +106,13 @@ impl LeaderClient {
                 match tokio::time::timeout(timeout, commit(&self.raft, command.into())).await {
                     Ok(result) => result,
                     // The command may still be committed, so its outcome is unknown.
-                    Err(_) => Err(LeaderRequestError::Unknown(
-                        "timed out waiting for the commit".to_owned(),
-                    )),
+                    Err(_) => Err(unknown("timed out waiting for the commit")),
                 }
             }
             LeaderLocation::Remote(peer) => {
                 let request = command.to_bytes();
                 let response = self.call(&peer, Method::Propose, request, timeout).await?;
-                Applied::from_bytes(response)
-                    .map_err(|error| LeaderRequestError::Unknown(error.to_string()))
+                Applied::from_bytes(response).map_err(unknown)
             }
         }
     }
@@ -137,8 +134,7 @@ impl LeaderClient {
             }
             LeaderLocation::Remote(peer) => {
                 let response = self.call(&peer, Method::ReadIndex, Bytes::new(), timeout).await?;
-                wire::ReadIndexAnswer::decode(response)
-                    .map_err(|error| LeaderRequestError::Unknown(error.to_string()))
+                wire::ReadIndexAnswer::decode(response).map_err(unknown)
             }
         }
     }
@@ -159,8 +155,7 @@ impl LeaderClient {
             LeaderLocation::Remote(peer) => {
                 let encoded =
                     self.call(&peer, Method::Beat, beat.encode_to_vec().into(), timeout).await?;
-                wire::BeatAnswer::decode(encoded)
-                    .map_err(|error| LeaderRequestError::Unknown(error.to_string()))?
+                wire::BeatAnswer::decode(encoded).map_err(unknown)?
             }
         };
 
@@ -231,13 +226,13 @@ impl LeaderClient {
         let leader = self.elections.leader();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let unknown = || LeaderRequestError::NoLeader("this node knows no leader".to_owned());
-        let (_term, raft_id) = leader.ok_or_else(unknown)?;
+        let no_leader = || LeaderRequestError::NoLeader("this node knows no leader".to_owned());
+        let (_term, raft_id) = leader.ok_or_else(no_leader)?;
         if raft_id == metrics.id {
             return Ok(LeaderLocation::Local);
         }
         let member = metrics.membership_config.membership().get_node(&raft_id);
-        let member = member.ok_or_else(unknown)?;
+        let member = member.ok_or_else(no_leader)?;
         let address = member.fabric_address.clone();
         // A node's raft ID is also the ID of its data directory.
         Ok(LeaderLocation::Remote(Peer { node: member.node, disk: DiskId(raft_id), address }))
@@ -262,7 +257,7 @@ impl LeaderClient {
                 LeaderRequestError::NotAMember
             }
             CallError::Refused(_) | CallError::Unknown(_) | CallError::TooLarge(_) => {
-                LeaderRequestError::Unknown(error.to_string())
+                unknown(error)
             }
         })
     }

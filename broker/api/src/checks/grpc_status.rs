@@ -45,6 +45,11 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     content_type.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
+/// Returns the status for an invalid request. `rule` names the field and the rule that it breaks.
+pub(crate) fn invalid(rule: &'static str) -> Status {
+    ApiError::from(BadRequest::Invalid(rule)).into()
+}
+
 /// Errors in the request itself.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BadRequest {
@@ -93,10 +98,14 @@ pub(crate) struct ApiError {
 }
 
 impl ApiError {
+    /// An error that suggests no delay before a retry.
+    pub(crate) fn new(code: Code, reason: &'static str, message: impl Into<String>) -> ApiError {
+        ApiError { code, reason, message: message.into(), retry_after: None }
+    }
+
     /// The error for a node that is shutting down, and accepts no more calls.
     pub(crate) fn draining() -> ApiError {
-        let message = "this node is shutting down".to_owned();
-        ApiError { code: Code::Unavailable, reason: "DRAINING", message, retry_after: None }
+        ApiError::new(Code::Unavailable, "DRAINING", "this node is shutting down")
     }
 
     /// The error for a *stage* (an instance of an API) that this node does not know. `name` is the
@@ -110,7 +119,7 @@ impl ApiError {
         let name = format!("{name:.NAME_CHARACTERS_MAX$}");
         let message =
             format!("there is no such API, or it has no such stage: `{}`", name.escape_debug());
-        ApiError { code: Code::NotFound, reason: "UNKNOWN_STAGE", message, retry_after: None }
+        ApiError::new(Code::NotFound, "UNKNOWN_STAGE", message)
     }
 
     /// The error for a caller that lacks a permission for a stage. `api` and `stage` may be any
@@ -124,23 +133,21 @@ impl ApiError {
     /// can serve.
     pub(crate) fn other_cell(cell: CellId) -> ApiError {
         let message = format!("the connection belongs to cell {cell}: ask a node of that cell");
-        let code = Code::FailedPrecondition;
-        ApiError { code, reason: "OTHER_CELL", message, retry_after: None }
+        ApiError::new(Code::FailedPrecondition, "OTHER_CELL", message)
     }
 
     /// The error for a *watch* (a stream of a group's joins and leaves) in a stage that spans all
     /// cells. It would show the members of only one cell.
     pub(crate) fn all_cells() -> ApiError {
         let message =
-            "the stage has `cells: all`, but a watch does not cross cells: use ListMembers"
-                .to_owned();
-        ApiError { code: Code::FailedPrecondition, reason: "ALL_CELLS", message, retry_after: None }
+            "the stage has `cells: all`, but a watch does not cross cells: use ListMembers";
+        ApiError::new(Code::FailedPrecondition, "ALL_CELLS", message)
     }
 
     /// The error for a caller that did not read the events of its stream in time.
     pub(crate) fn unread() -> ApiError {
-        let message = "the caller did not read the events in time".to_owned();
-        ApiError { code: Code::ResourceExhausted, reason: "UNREAD", message, retry_after: None }
+        let message = "the caller did not read the events in time";
+        ApiError::new(Code::ResourceExhausted, "UNREAD", message)
     }
 }
 
@@ -190,12 +197,7 @@ impl From<BanError> for ApiError {
             BanError::Full | BanError::FullInCell(_) => "TOO_MANY_BANS",
             BanError::Failed(error) => return error.into(),
         };
-        ApiError {
-            code: Code::FailedPrecondition,
-            reason,
-            message: error.to_string(),
-            retry_after: None,
-        }
+        ApiError::new(Code::FailedPrecondition, reason, error.to_string())
     }
 }
 
@@ -205,7 +207,7 @@ impl From<GrantError> for ApiError {
             GrantError::NoKey => (Code::FailedPrecondition, "NO_HUB_KEY"),
             GrantError::Invalid(_) => (Code::InvalidArgument, "INVALID_REQUEST"),
         };
-        ApiError { code, reason, message: error.to_string(), retry_after: None }
+        ApiError::new(code, reason, error.to_string())
     }
 }
 
@@ -215,7 +217,7 @@ impl From<Gap> for ApiError {
             Gap::Expired => ("POSITION_EXPIRED", "messages after this position are no longer kept"),
             Gap::Lost => ("HISTORY_LOST", "the history of this position no longer exists"),
         };
-        ApiError { code: Code::OutOfRange, reason, message: message.to_owned(), retry_after: None }
+        ApiError::new(Code::OutOfRange, reason, message)
     }
 }
 
@@ -227,18 +229,13 @@ impl From<Unauthenticated> for ApiError {
             }
             Unauthenticated::NoKeys => (Code::Unavailable, "ISSUER_UNREACHABLE"),
         };
-        ApiError { code, reason, message: unauthenticated.to_string(), retry_after: None }
+        ApiError::new(code, reason, unauthenticated.to_string())
     }
 }
 
 impl From<Denied> for ApiError {
     fn from(denied: Denied) -> ApiError {
-        ApiError {
-            code: Code::PermissionDenied,
-            reason: "PERMISSION_DENIED",
-            message: denied.to_string(),
-            retry_after: None,
-        }
+        ApiError::new(Code::PermissionDenied, "PERMISSION_DENIED", denied.to_string())
     }
 }
 
@@ -270,8 +267,7 @@ impl From<BadRequest> for ApiError {
             | BadRequest::Named { .. }
             | BadRequest::Invalid(_) => "INVALID_REQUEST",
         };
-        let code = Code::InvalidArgument;
-        ApiError { code, reason, message: error.to_string(), retry_after: None }
+        ApiError::new(Code::InvalidArgument, reason, error.to_string())
     }
 }
 
@@ -287,7 +283,7 @@ impl From<OperatorError> for ApiError {
             }
             OperatorError::NoLeader(_) => (Code::Unavailable, "NO_LEADER"),
         };
-        ApiError { code, reason, message: error.to_string(), retry_after: None }
+        ApiError::new(code, reason, error.to_string())
     }
 }
 
@@ -296,12 +292,9 @@ impl From<TailError> for ApiError {
         match error {
             TailError::NotFound(error) => ApiError::from(error),
             TailError::Owner(error) => ApiError::from(error),
-            TailError::TooMany => ApiError {
-                code: Code::ResourceExhausted,
-                reason: "TOO_MANY_TAILS",
-                message: error.to_string(),
-                retry_after: None,
-            },
+            TailError::TooMany => {
+                ApiError::new(Code::ResourceExhausted, "TOO_MANY_TAILS", error.to_string())
+            }
         }
     }
 }

@@ -170,10 +170,8 @@ impl EdgeCalls {
             return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")]).into_response();
         }
         let request: Request = request.map(axum::body::Body::new);
-        match self.router.clone().call(request).await {
-            Ok(response) => without_needless_length(response),
-            Err(never) => match never {},
-        }
+        let Ok(response) = self.router.clone().call(request).await;
+        without_needless_length(response)
     }
 }
 
@@ -184,11 +182,7 @@ impl AsyncRead for SingleRequestStream<'_> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if !self.already_read.is_empty() {
-            let (now, later) =
-                self.already_read.split_at(self.already_read.len().min(buffer.remaining()));
-            buffer.put_slice(now);
-            self.already_read = later;
-            return Poll::Ready(Ok(()));
+            return Pin::new(&mut self.already_read).poll_read(context, buffer);
         }
         if self.has_responded.load(Ordering::Relaxed) {
             // Reading no bytes reports the end of input.

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use posthorn_auth::principal::Verb;
-use posthorn_auth::scope::Scope;
 use posthorn_authorization::callers::Denied;
 use posthorn_authorization::hubs::TokenRequest;
 use posthorn_base::clock::epoch_ms;
@@ -31,8 +30,8 @@ use tonic::{Request, Response, Status};
 
 use crate::calls::responses::Responses;
 use crate::checks::callers::audit::Audit;
-use crate::checks::callers::authentication::authenticated_caller;
-use crate::checks::grpc_status::{ApiError, BadRequest};
+use crate::checks::callers::authentication::{authenticated_caller, caller_scope};
+use crate::checks::grpc_status::{ApiError, invalid};
 use crate::checks::inputs::fields::{parse_connection_id, request_deadline};
 use crate::services::grpc_service::grpc_service;
 use crate::services::tail;
@@ -258,11 +257,6 @@ impl AdminApi {
     }
 }
 
-/// Returns the stages for which the caller has the permission `verb`. Fails if there are none.
-fn caller_scope<T>(request: &Request<T>, verb: Verb) -> Result<Scope, Status> {
-    Ok(authenticated_caller(request)?.scope(verb).map_err(ApiError::from)?)
-}
-
 /// Authorizes a call that stops a node, and returns that node and the call's audit record. The ID
 /// must be present, because protobuf's default would select node 0.
 fn authorize_for_node<T>(
@@ -275,7 +269,7 @@ fn authorize_for_node<T>(
         audit = audit.with_audience(format_args!("node {id}"));
     }
     require_admin(request)?;
-    let id = node_id.ok_or_else(|| ApiError::from(BadRequest::Invalid("node_id: is required")))?;
+    let id = node_id.ok_or_else(|| invalid("node_id: is required"))?;
     Ok((NodeId(id), audit))
 }
 

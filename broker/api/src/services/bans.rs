@@ -30,7 +30,7 @@ use crate::calls::attempt::Attempt;
 use crate::calls::target::parse_cell;
 use crate::checks::callers::audit::Audit;
 use crate::checks::callers::authentication::authenticated_caller;
-use crate::checks::grpc_status::{ApiError, BadRequest};
+use crate::checks::grpc_status::{ApiError, invalid};
 use crate::checks::inputs::fields::{parse_close_frame, request_deadline};
 use crate::services::ban_requests;
 use crate::services::grpc_service::grpc_service;
@@ -434,10 +434,6 @@ fn close_frame_or_default(
         code: if code == 0 { default.code } else { requested.code },
         reason: if reason.is_empty() { default.reason } else { requested.reason },
     })
-}
-
-fn invalid(rule: &'static str) -> Status {
-    ApiError::from(BadRequest::Invalid(rule)).into()
 }
 
 /// Encodes the key of a page's last ban as a page token. It is unambiguous, because the name of an

@@ -10,8 +10,8 @@ use posthorn_proto::cluster::v1::{BusiestQuery, StageFilter};
 use posthorn_proto::v1::{BusiestKind, ListBusiestRequest, ListBusiestResponse};
 use tonic::{Request, Response, Status};
 
-use crate::checks::callers::authentication::authenticated_caller;
-use crate::checks::grpc_status::{ApiError, BadRequest};
+use crate::checks::callers::authentication::caller_scope;
+use crate::checks::grpc_status::{ApiError, invalid};
 
 /// Serves a `ListBusiest` call.
 pub(super) async fn list(
@@ -19,7 +19,7 @@ pub(super) async fn list(
     engine: &Engine,
     request: Request<ListBusiestRequest>,
 ) -> Result<Response<ListBusiestResponse>, Status> {
-    let scope = authenticated_caller(&request)?.scope(Verb::Inspect).map_err(ApiError::from)?;
+    let scope = caller_scope(&request, Verb::Inspect)?;
     let ListBusiestRequest { kind, order, api_id, stage, count } = request.into_inner();
     let stages = permitted_stages(engine, &scope, StageFilter { api_id, stage })?;
 
@@ -27,11 +27,10 @@ pub(super) async fn list(
         operator.busiest(BusiestQuery { kind, order, stages }, &scope, count).await
     else {
         // Either the kind or the order is unknown.
-        let fault = match BusiestKind::try_from(kind) {
-            Ok(_) => BadRequest::Invalid("order: must be messages, bytes or backlog"),
-            Err(_) => BadRequest::Invalid("kind: must be connections, users, addresses or groups"),
-        };
-        return Err(ApiError::from(fault).into());
+        return Err(match BusiestKind::try_from(kind) {
+            Ok(_) => invalid("order: must be messages, bytes or backlog"),
+            Err(_) => invalid("kind: must be connections, users, addresses or groups"),
+        });
     };
     Ok(Response::new(response))
 }

@@ -31,7 +31,7 @@ use crate::checks::bodies::BodyCharge;
 use crate::checks::bodies::framing::{decompress, prefixed};
 use crate::checks::bodies::request_sizes::RequestSizes;
 use crate::checks::descriptors::{self, HEALTH_SERVICE, service_name};
-use crate::checks::grpc_status::{ApiError, BadRequest, is_grpc};
+use crate::checks::grpc_status::{ApiError, BadRequest, invalid, is_grpc};
 use crate::checks::inputs::json_request;
 use crate::checks::intake;
 use crate::checks::posts::grpc::{self, RejectedPost, faulty_request};
@@ -300,11 +300,6 @@ impl ConnectBodyReader {
         };
         request.map_err(reject)
     }
-}
-
-/// Returns the status for an invalid request. `rule` names the header or the part that is invalid.
-fn invalid(rule: &'static str) -> Status {
-    ApiError::from(BadRequest::Invalid(rule)).into()
 }
 
 /// Takes the body out, and leaves an empty one.

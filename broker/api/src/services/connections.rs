@@ -38,7 +38,7 @@ use crate::calls::request_streams::{self, RequestStream, StreamResponder};
 use crate::calls::responses::Responses;
 use crate::checks::bodies::framing::MessageReader;
 use crate::checks::callers::audit::Audit;
-use crate::checks::callers::authentication::authenticated_caller;
+use crate::checks::callers::authentication::{authenticated_caller, caller_scope};
 use crate::checks::grpc_status::{ApiError, BadRequest};
 use crate::checks::http_request::typed_post;
 use crate::checks::inputs::call_headers::{MessageContext, MessageHeaders};
@@ -100,7 +100,7 @@ impl ConnectionApi {
     ) -> Result<(), Status> {
         set_connection_id(span, &request.get_ref().connection_id);
         let deadline = self.deadline(&request);
-        let scope = authorize(&request, Verb::Post)?;
+        let scope = caller_scope(&request, Verb::Post)?;
         let caller = authenticated_caller(&request)?;
         let headers = MessageHeaders::from_request(&request).map_err(ApiError::from)?;
         let post = parse_post(
@@ -190,7 +190,7 @@ impl ConnectionApi {
         let audit = Audit::for_grpc(&request, "DeleteConnection")?;
         let audit =
             audit.with_audience(format_args!("connection {}", request.get_ref().connection_id));
-        let scope = authorize(&request, Verb::Delete)?;
+        let scope = caller_scope(&request, Verb::Delete)?;
         let DeleteConnectionRequest { connection_id, close_code, close_reason } =
             request.into_inner();
         let id = parse_connection_id(&connection_id).map_err(ApiError::from)?;
@@ -202,12 +202,6 @@ impl ConnectionApi {
         audit.end_counted(closed, |()| 1).map_err(ApiError::from)?;
         Ok(Response::new(DeleteConnectionResponse {}))
     }
-}
-
-/// Returns the scope of the connections for which the caller has the permission `verb`. Fails if
-/// there are none.
-fn authorize<T>(request: &Request<T>, verb: Verb) -> Result<Scope, Status> {
-    Ok(authenticated_caller(request)?.scope(verb).map_err(ApiError::from)?)
 }
 
 /// The state of one `PostToConnections` stream.

@@ -40,7 +40,7 @@ use crate::calls::{history, publish, request_streams, values};
 use crate::checks::bodies::request_cost::MESSAGES_MAX;
 use crate::checks::callers::audit::Audit;
 use crate::checks::callers::authentication::authenticated_caller;
-use crate::checks::grpc_status::{ApiError, BadRequest};
+use crate::checks::grpc_status::{ApiError, BadRequest, invalid};
 use crate::checks::inputs::call_headers::{MessageContext, MessageHeaders};
 use crate::checks::inputs::fields::{TIMEOUT_MAX, parse_close_frame, request_deadline};
 use crate::checks::posts::grpc::recorded;
@@ -195,8 +195,7 @@ impl GroupApi {
         let engine = &*self.engine;
         let publishes = request.into_inner().publishes;
         if !(1..=MESSAGES_MAX).contains(&publishes.len()) {
-            let fault = BadRequest::Invalid("publishes: must have 1 to 1,000 entries");
-            return Err(ApiError::from(fault).into());
+            return Err(invalid("publishes: must have 1 to 1,000 entries"));
         }
 
         let mut calls = Vec::new();
@@ -320,10 +319,7 @@ impl GroupApi {
         let members_max = match usize::try_from(request.get_ref().page_size) {
             Ok(0) => PAGE_DEFAULT,
             Ok(page_size) => page_size.min(MemberPage::MEMBERS_MAX),
-            Err(_) => {
-                let fault = BadRequest::Invalid("page_size: must not be negative");
-                return Err(ApiError::from(fault).into());
-            }
+            Err(_) => return Err(invalid("page_size: must not be negative")),
         };
 
         let parse = |ListMembersRequest { audience, page_token, .. }| {

@@ -367,13 +367,7 @@ impl RunHolder {
                     // The run has been evicted, or is about to be.
                     Ok(None) => LifecycleEvent::Fenced(run),
                     // Without a response, the lease is not extended. The next beat tries again.
-                    Err(
-                        LeaderRequestError::NoLeader(_)
-                        | LeaderRequestError::NotAMember
-                        | LeaderRequestError::Unknown(_),
-                    ) => {
-                        return;
-                    }
+                    Err(_) => return,
                 };
                 drop(sender.send(event).await);
             });
@@ -387,7 +381,7 @@ impl RunHolder {
             let others = || directory.current_runs().filter(|(run, _)| run.node != local.node);
             let index = self.peers_asked.checked_rem(others().count())?;
             let (run, record) = others().nth(index)?;
-            Some(Peer { node: run.node, disk: record.disk, address: record.fabric_address.clone() })
+            Some(crate::peer_of(run, record))
         })
     }
 

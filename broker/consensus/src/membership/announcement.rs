@@ -1,5 +1,5 @@
-//! Announces this node's address: at the start of a *run* (one lifetime of the node in the
-//! cluster), the node connects to every other node.
+//! Announces this node's address: at the start of a [`NodeRun`], the node connects to every other
+//! node.
 //!
 //! From those connections the others learn the node's current address, whatever DNS says. They also
 //! close their connections to its previous process.
@@ -34,11 +34,6 @@ pub(crate) async fn announce(fabric: &Fabric, replica: &Replica, local: NodeRun)
 pub(crate) fn other_runs(replica: &Replica, local: NodeId) -> Vec<Peer> {
     replica.read(|directory| {
         let others = directory.current_runs().filter(|(run, _)| run.node != local);
-        let peers = others.map(|(run, record)| Peer {
-            node: run.node,
-            disk: record.disk,
-            address: record.fabric_address.clone(),
-        });
-        peers.collect()
+        others.map(|(run, record)| crate::peer_of(run, record)).collect()
     })
 }

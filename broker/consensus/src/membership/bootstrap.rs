@@ -53,14 +53,14 @@ pub(crate) enum BootstrapError {
 
 impl Bootstrap {
     /// Returns once this node knows its cluster.
-    pub(crate) async fn run(self) -> Result<ClusterId, BootstrapError> {
+    pub(crate) async fn run(self) -> Result<(), BootstrapError> {
         // A node stores the cluster's ID before its log begins. Without a log it starts over, even
         // with a stored ID: forming may have failed, or the other nodes may now report another ID.
         if let Some(cluster) = self.store.identity().cluster_id
             && matches!(self.seeds.raft.is_initialized().await, Ok(true))
         {
             self.seeds.fabric.set_cluster_id(cluster.0);
-            return Ok(cluster);
+            return Ok(());
         }
 
         let wait = self.delay_before_forming();
@@ -137,11 +137,9 @@ impl Bootstrap {
     }
 
     /// Forms a new cluster of the initial voters among `nodes`, with a random ID.
-    async fn form(
-        &self,
-        nodes: &BTreeMap<NodeId, DiscoveredNode>,
-    ) -> Result<ClusterId, BootstrapError> {
-        let cluster = draw_cluster_id()?;
+    async fn form(&self, nodes: &BTreeMap<NodeId, DiscoveredNode>) -> Result<(), BootstrapError> {
+        let mut cluster = ClusterId([0; ClusterId::BYTES]);
+        getrandom::fill(&mut cluster.0)?;
         self.adopt_cluster_id(cluster).await?;
         let mut members = BTreeMap::new();
         for voter in self.seeds.initial_voters.iter().filter_map(|voter| nodes.get(&voter.id)) {
@@ -153,14 +151,14 @@ impl Bootstrap {
             Ok(()) => info!(voters, "formed the cluster"),
             Err(error) => warn!(%error, "cannot form the cluster"),
         }
-        Ok(cluster)
+        Ok(())
     }
 
     /// Stores the cluster's ID, and passes it to the fabric.
-    async fn adopt_cluster_id(&self, cluster: ClusterId) -> Result<ClusterId, BootstrapError> {
+    async fn adopt_cluster_id(&self, cluster: ClusterId) -> Result<(), BootstrapError> {
         self.store.save_cluster(cluster).await?;
         self.seeds.fabric.set_cluster_id(cluster.0);
-        Ok(cluster)
+        Ok(())
     }
 }
 
@@ -168,10 +166,4 @@ impl Bootstrap {
 /// the cluster, so only it can have a cluster ID before the cluster exists.
 pub(crate) fn is_first_initial_voter(node: NodeId, initial_voters: &[Voter]) -> bool {
     initial_voters.iter().map(|voter| voter.id).min() == Some(node)
-}
-
-fn draw_cluster_id() -> Result<ClusterId, getrandom::Error> {
-    let mut id = [0; ClusterId::BYTES];
-    getrandom::fill(&mut id)?;
-    Ok(ClusterId(id))
 }

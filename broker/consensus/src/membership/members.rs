@@ -36,7 +36,7 @@ use posthorn_types::ids::{DiskId, NodeId};
 use tracing::{info, warn};
 
 use crate::lease::leader::Leadership;
-use crate::raft::requests::{LeaderRequestError, commit, not_leading};
+use crate::raft::requests::{LeaderRequestError, commit, not_leading, unknown};
 use crate::raft::state_machine::Replica;
 use crate::raft::types::{LogId, Raft, RaftId, RaftMember, StoredMembership};
 
@@ -134,7 +134,7 @@ impl MembershipControl {
             Some(planner) if planner.term == term => self
                 .replica
                 .read(|directory| planner.planner.admit(candidate, &group, directory))
-                .map_err(|error| LeaderRequestError::Unknown(error.to_string()))?,
+                .map_err(unknown)?,
             Some(_) | None => return Err(not_leading()),
         };
 
@@ -186,9 +186,7 @@ impl MembershipControl {
             let removed =
                 commit(&self.raft, DirectoryCommand::Dismiss { node, is_removed: true }.into());
             let removed = tokio::time::timeout(REMOVE_TIMEOUT, removed).await;
-            removed.map_err(|_| {
-                LeaderRequestError::Unknown("the removal is not committed".to_owned())
-            })??;
+            removed.map_err(|_| unknown("the removal is not committed"))??;
             return Ok(Ok(()));
         }
         if let Err(error) = planned {
@@ -216,12 +214,8 @@ impl MembershipControl {
         }
         match (gone, self.leadership.begun_term()) {
             (Ok(()), Some(current_term)) if current_term == term => Ok(Ok(())),
-            (Ok(()), _) => {
-                Err(LeaderRequestError::Unknown("this node is no longer the leader".to_owned()))
-            }
-            (Err(_), _) => {
-                Err(LeaderRequestError::Unknown("the node is still a member".to_owned()))
-            }
+            (Ok(()), _) => Err(unknown("this node is no longer the leader")),
+            (Err(_), _) => Err(unknown("the node is still a member")),
         }
     }
 

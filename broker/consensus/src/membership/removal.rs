@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::Consensus;
 use crate::membership::members::RemovalOutcome;
 use crate::proposals::LeaderLocation;
-use crate::raft::requests::LeaderRequestError;
+use crate::raft::requests::{LeaderRequestError, unknown};
 use crate::wire::Wire as _;
 
 /// The limit for all attempts. It is long enough for a leader that removes itself to hand over
@@ -69,8 +69,7 @@ impl Consensus {
                 let request = wire::RemoveRequest { node: node.0 }.encode_to_vec().into();
                 let response =
                     self.proposals.call(&peer, Method::Remove, request, ASK_TIMEOUT).await?;
-                RemovalOutcome::from_bytes(response)
-                    .map_err(|error| LeaderRequestError::Unknown(error.to_string()))
+                RemovalOutcome::from_bytes(response).map_err(unknown)
             }
         }
     }

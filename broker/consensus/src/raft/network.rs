@@ -58,9 +58,9 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates openraft's client for each member.
 pub(crate) struct FabricNetwork {
-    fabric: Fabric,
-    addresses: MemberAddresses,
-    replica: Replica,
+    pub(crate) fabric: Fabric,
+    pub(crate) addresses: MemberAddresses,
+    pub(crate) replica: Replica,
 }
 
 /// The members' current addresses, available once raft has started.
@@ -79,16 +79,6 @@ pub(crate) struct PeerNetwork {
     has_accepted: bool,
     /// Whether this client has logged that the member's log has gone backwards.
     has_warned: bool,
-}
-
-impl FabricNetwork {
-    pub(crate) fn new(
-        fabric: Fabric,
-        addresses: MemberAddresses,
-        replica: Replica,
-    ) -> FabricNetwork {
-        FabricNetwork { fabric, addresses, replica }
-    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for FabricNetwork {

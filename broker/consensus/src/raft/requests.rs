@@ -33,15 +33,15 @@ pub(crate) async fn commit(raft: &Raft, proposal: Proposal) -> Result<Applied, L
     }
 
     match raft.client_write(proposal).await {
-        Ok(written) => written.data.ok_or_else(|| {
-            LeaderRequestError::Unknown("the command was applied without effect".to_owned())
-        }),
+        Ok(written) => {
+            written.data.ok_or_else(|| unknown("the command was applied without effect"))
+        }
         // Another node leads. Right after an election, the leader itself also returns this, until a
         // quorum has acknowledged it.
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(error))) => {
             Err(LeaderRequestError::NoLeader(error.to_string()))
         }
-        Err(error) => Err(LeaderRequestError::Unknown(error.to_string())),
+        Err(error) => Err(unknown(error)),
     }
 }
 
@@ -63,4 +63,9 @@ pub(crate) async fn read_index(raft: &Raft) -> Result<u64, LeaderRequestError> {
 
 pub(crate) fn not_leading() -> LeaderRequestError {
     LeaderRequestError::NoLeader("this node is not the leader".to_owned())
+}
+
+/// The error of a request that may have taken effect.
+pub(crate) fn unknown(why: impl std::fmt::Display) -> LeaderRequestError {
+    LeaderRequestError::Unknown(why.to_string())
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt as _};
 use openraft::EntryPayload;
-use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 use posthorn_base::descriptors::{ShortageRetry, is_shortage};
 use posthorn_cluster::directory::digests::{DigestHistory, DigestRecorder, ReplicaDigests};
@@ -270,7 +270,9 @@ impl StateMachine {
         }
 
         self.replica.on_applied(self.applied);
-        respond(responses);
+        for (responder, outcome) in responses {
+            responder.send(outcome);
+        }
     }
 }
 
@@ -398,11 +400,5 @@ fn count_changes(command: &DirectoryCommand) -> usize {
         | DirectoryCommand::ChangeDeployments { .. }
         | DirectoryCommand::Dismiss { .. } => 1,
         DirectoryCommand::Update { update, .. } => update.len(),
-    }
-}
-
-fn respond(responses: Vec<(ApplyResponder<TypeConfig>, Option<Applied>)>) {
-    for (responder, outcome) in responses {
-        responder.send(outcome);
     }
 }

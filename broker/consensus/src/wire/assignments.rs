@@ -7,9 +7,8 @@ use posthorn_cluster::directory::assignments::{
 };
 use posthorn_proto::cluster::v1 as proto;
 use posthorn_proto::cluster::v1::home_change::Step as WireStep;
-use posthorn_types::ids::NodeRun;
 
-use super::{Wire, WireError};
+use super::{Wire, WireError, optional};
 
 impl Wire for AssignmentChange {
     type Message = proto::HomeChange;
@@ -34,7 +33,7 @@ impl Wire for AssignmentChange {
         let step = match message.step() {
             WireStep::Claim => AssignmentStep::Claim,
             WireStep::TakeOver => AssignmentStep::TakeOver,
-            WireStep::Standby => AssignmentStep::Standby(optional_run(message.standby)?),
+            WireStep::Standby => AssignmentStep::Standby(optional(message.standby)?),
             WireStep::Swap => AssignmentStep::Swap,
             WireStep::Unspecified => {
                 return Err(WireError::wrong(Self::NAME, "step", message.step));
@@ -57,8 +56,8 @@ impl Wire for Assignment {
     fn from_message(message: proto::Assignment) -> Result<Assignment, WireError> {
         Ok(Assignment {
             term: message.term,
-            primary: optional_run(message.home)?,
-            standby: optional_run(message.standby)?,
+            primary: optional(message.home)?,
+            standby: optional(message.standby)?,
         })
     }
 }
@@ -66,8 +65,4 @@ impl Wire for Assignment {
 /// Converts a partition's number, and fails if it is out of range.
 pub(super) fn partition(number: u32) -> Result<PartitionId, WireError> {
     number.try_into().map_err(|_| WireError::wrong(Assignment::NAME, "partition", number))
-}
-
-fn optional_run(message: Option<proto::NodeRun>) -> Result<Option<NodeRun>, WireError> {
-    message.map(NodeRun::from_message).transpose()
 }

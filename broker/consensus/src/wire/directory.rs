@@ -93,7 +93,7 @@ impl Wire for DirectoryCommand {
         match message.command.ok_or(missing)? {
             WireCommand::Join(proto::Join { run, disk, fabric_address }) => {
                 Ok(DirectoryCommand::Join {
-                    run: required::<DirectoryCommand, _>("join.run", run)?,
+                    run: required::<Self, _>("join.run", run)?,
                     disk: DiskId(disk),
                     fabric_address: Arc::from(fabric_address),
                 })
@@ -104,22 +104,19 @@ impl Wire for DirectoryCommand {
             }
             WireCommand::ChangeBans(proto::ChangeBans { run, change }) => {
                 Ok(DirectoryCommand::ChangeBans {
-                    run: required::<DirectoryCommand, _>("change_bans.run", run)?,
+                    run: required::<Self, _>("change_bans.run", run)?,
                     change: Box::new(change_from_message(change)?),
                 })
             }
             WireCommand::ChangeDeployments(proto::ChangeDeployments { run, change }) => {
                 Ok(DirectoryCommand::ChangeDeployments {
-                    run: required::<DirectoryCommand, _>("change_deployments.run", run)?,
-                    change: Box::new(required::<DirectoryCommand, _>(
-                        "change_deployments.change",
-                        change,
-                    )?),
+                    run: required::<Self, _>("change_deployments.run", run)?,
+                    change: Box::new(required::<Self, _>("change_deployments.change", change)?),
                 })
             }
-            WireCommand::Evict(proto::Evict { run }) => Ok(DirectoryCommand::Evict {
-                run: required::<DirectoryCommand, _>("evict.run", run)?,
-            }),
+            WireCommand::Evict(proto::Evict { run }) => {
+                Ok(DirectoryCommand::Evict { run: required::<Self, _>("evict.run", run)? })
+            }
             WireCommand::Update(update) => update_from_message(update),
         }
     }

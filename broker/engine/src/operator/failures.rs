@@ -42,19 +42,13 @@ impl Operator {
         with_payloads: Option<&Scope>,
     ) -> ListFailuresResponse {
         let peers = self.nodes();
-        let responses = peers.values().map(|peer| async move {
-            if peer.node == self.consensus.node() {
-                Ok(self.local_failures())
-            } else {
-                self.fetch_failures(peer).await.ok_or(peer.node)
-            }
-        });
+        let responses = join_all(peers.values().map(|peer| self.fetch_failures(peer))).await;
         let mut failures = Vec::new();
         let mut missing = Vec::new();
-        for response in join_all(responses).await {
+        for (node, response) in peers.keys().zip(responses) {
             match response {
-                Ok(response) => failures.extend(response.failures),
-                Err(NodeId(node)) => missing.push(node),
+                Some(response) => failures.extend(response.failures),
+                None => missing.push(node.0),
             }
         }
 
@@ -72,8 +66,11 @@ impl Operator {
         ListFailuresResponse { failures: merge_by_kind(failures), missing_node_ids: missing }
     }
 
-    /// Returns the failures of another node. `None` if the node does not respond.
+    /// Returns the failures of one node. `None` if the node does not respond.
     async fn fetch_failures(&self, peer: &Peer) -> Option<ListFailuresResponse> {
+        if peer.node == self.consensus.node() {
+            return Some(self.local_failures());
+        }
         let method = Method::Failures as u8;
         let response = self.fabric.call(peer, method, Bytes::new(), RESPONSE_TIMEOUT).await;
         ListFailuresResponse::decode(response.ok()?).ok()

@@ -22,8 +22,7 @@ use crate::operator::{Operator, OperatorError};
 /// How long other nodes may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A *run* (a node's lifetime in the cluster, from its join until it leaves or is evicted)
-/// according to this node's replica.
+/// A [`NodeRun`] according to this node's replica.
 struct SurveyedRun {
     run: NodeRun,
     disk: DiskId,
@@ -39,7 +38,7 @@ impl Operator {
         let raft = self.consensus.raft_status();
         let runs = self.known_runs();
         let peers = self.all_nodes(&raft, &runs);
-        let mut nodes = join_all(peers.values().map(|peer| self.status_of(peer))).await;
+        let mut nodes = join_all(peers.values().map(|peer| self.fetch_status(peer))).await;
 
         let leader = find_leader(&nodes);
         let committed = leader.and_then(|leader| leader.committed_index);
@@ -101,17 +100,11 @@ impl Operator {
         })
     }
 
-    /// The status that a node reports.
-    async fn status_of(&self, peer: &Peer) -> NodeStatus {
-        if peer.node == self.consensus.node() {
-            NodeStatus { address: peer.address.to_string(), ..self.local_status() }
-        } else {
-            self.fetch_status(peer).await
-        }
-    }
-
-    /// Returns the status of another node, or one that says why it is unreachable.
+    /// Returns the status of a node, or one that says why it is unreachable.
     async fn fetch_status(&self, peer: &Peer) -> NodeStatus {
+        if peer.node == self.consensus.node() {
+            return NodeStatus { address: peer.address.to_string(), ..self.local_status() };
+        }
         let method = Method::Status as u8;
         let reported = match self.fabric.call(peer, method, Bytes::new(), RESPONSE_TIMEOUT).await {
             Ok(response) => NodeStatus::decode(response)

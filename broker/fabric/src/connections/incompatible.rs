@@ -14,14 +14,8 @@ const NODES_MAX: usize = 1024;
 
 /// The reason why each incompatible node was rejected. An entry is the same whichever side rejected
 /// the other.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct IncompatibleNodes(watch::Sender<BTreeMap<NodeId, Rejection>>);
-
-impl Default for IncompatibleNodes {
-    fn default() -> IncompatibleNodes {
-        IncompatibleNodes(watch::Sender::new(BTreeMap::new()))
-    }
-}
 
 impl IncompatibleNodes {
     pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<NodeId, Rejection>> {

@@ -368,11 +368,8 @@ impl LinkTask {
     /// fail.
     async fn dial_name(&self, address: &str) -> Result<Established, DialError> {
         let time_max = self.common.settings.dial_timeout;
-        let addresses = match timeout(time_max, resolve(&self.common, address, ADDRESSES_MAX)).await
-        {
-            Ok(addresses) => addresses?,
-            Err(_) => return Err(DialError::TimedOut),
-        };
+        let resolving = timeout(time_max, resolve(&self.common, address, ADDRESSES_MAX));
+        let addresses = resolving.await.map_err(|_| DialError::TimedOut)??;
 
         // Divide the time, so that one silent address does not use it up.
         let time_per_address = time_max / u32::try_from(addresses.len()).unwrap_or(1).max(1);

@@ -56,10 +56,7 @@ pub(crate) async fn call_on(
     let (send, mut recv) = open(common, connection, (CALL, method, request), deadline).await?;
     send.finish();
     let response = recv.read_response(common.settings.limits.call_bytes_max);
-    match timeout_at(deadline, response).await {
-        Ok(response) => response,
-        Err(_) => Err(CallError::Unknown("no response before the deadline".to_owned())),
-    }
+    timeout_at(deadline, response).await.map_err(|_| no_response())?
 }
 
 /// Begins an upload to the peer of `link`, by sending its header. Dials first if necessary.
@@ -133,10 +130,9 @@ impl Upload {
     pub async fn finish(self) -> Result<Bytes, CallError> {
         let Upload { send, mut recv, time_max, response_bytes_max, _in_use } = self;
         send.finish();
-        match timeout(time_max, recv.read_response(response_bytes_max)).await {
-            Ok(response) => response,
-            Err(_) => Err(CallError::Unknown("no response before the deadline".to_owned())),
-        }
+        timeout(time_max, recv.read_response(response_bytes_max))
+            .await
+            .map_err(|_| no_response())?
     }
 
     /// Returns the service's rejection if it has sent one, which explains why a write has failed.
@@ -171,4 +167,8 @@ impl CallReader {
             _ => Err(unknown(StreamError::UnknownKind)),
         }
     }
+}
+
+fn no_response() -> CallError {
+    CallError::Unknown("no response before the deadline".to_owned())
 }

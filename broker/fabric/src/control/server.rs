@@ -73,7 +73,8 @@ async fn handle_request(
     let [kind, method] = recv.read_array().await?;
     let length = recv.read_length(common.settings.limits.call_bytes_max).await?;
     // Held until the service has responded, since it may keep the request until then.
-    let _permit = reserve(request_bytes, length).await;
+    // The limits keep a call far below 2^32 bytes. The semaphore is never closed.
+    let _permit = request_bytes.acquire_many(u32::try_from(length).unwrap_or(u32::MAX)).await;
     let body = recv.read_bytes(length).await?;
 
     let upload = match kind {
@@ -83,15 +84,6 @@ async fn handle_request(
     };
     common.metrics.calls.at(Direction::Received).increment(1);
     Ok(service.call(from, method, body, upload).await)
-}
-
-/// Waits until `length` more bytes of requests may be held, and returns the permit for them.
-async fn reserve(
-    request_bytes: &Semaphore,
-    length: usize,
-) -> Option<tokio::sync::SemaphorePermit<'_>> {
-    // The limits keep a call far below 2^32 bytes. The semaphore is never closed.
-    request_bytes.acquire_many(u32::try_from(length).unwrap_or(u32::MAX)).await.ok()
 }
 
 /// Writes the service's response or rejection, and finishes the stream. If the response is too

@@ -39,10 +39,8 @@ pub(crate) async fn call_all(
     request: (u8, Bytes),
     deadline: Instant,
 ) -> Result<Vec<PeerAnswer>, DialError> {
-    let addresses = match timeout_at(deadline, resolve(common, name, ADDRESSES_MAX)).await {
-        Ok(addresses) => addresses?,
-        Err(_) => return Err(DialError::Deadline),
-    };
+    let resolving = timeout_at(deadline, resolve(common, name, ADDRESSES_MAX));
+    let addresses = resolving.await.map_err(|_| DialError::Deadline)??;
     // A DNS name may lead to an address that is translated on the way (NAT). Such an address is
     // unsuitable for a lasting connection, so the node's real address is requested first.
     let is_name = name.parse::<SocketAddr>().is_err();

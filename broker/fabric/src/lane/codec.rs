@@ -48,7 +48,7 @@ pub(crate) enum LaneRecord {
 }
 
 /// Splits received bytes into records. It copies each body once, into its final buffer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RecordDecoder {
     /// The part of the next record's header that has arrived.
     header: Vec<u8>,
@@ -95,12 +95,7 @@ impl LaneRecord {
 
 impl RecordDecoder {
     pub(crate) fn new(body_bytes_max: usize) -> RecordDecoder {
-        RecordDecoder {
-            header: Vec::new(),
-            body: Vec::new(),
-            pieces: VecDeque::new(),
-            body_bytes_max,
-        }
+        RecordDecoder { body_bytes_max, ..RecordDecoder::default() }
     }
 
     /// Adds received bytes.

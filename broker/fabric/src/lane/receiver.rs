@@ -32,7 +32,7 @@ pub(crate) const UNREPORTED_BYTES_MAX: usize = 256 * 1024;
 
 /// The state machine that receives a session's frames, and keeps their answers until the sender has
 /// them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ReceiverLane {
     /// The window: how many frames may have arrived beyond the answers that the sender has
     /// acknowledged.
@@ -54,16 +54,7 @@ pub(crate) struct ReceiverLane {
 
 impl ReceiverLane {
     pub(crate) fn new(unanswered_max: u64) -> ReceiverLane {
-        ReceiverLane {
-            window: unanswered_max,
-            is_attached: false,
-            received: 0,
-            received_reported: 0,
-            unreported_bytes: 0,
-            seen: 0,
-            kept: VecDeque::new(),
-            written: 0,
-        }
+        ReceiverLane { window: unanswered_max, ..ReceiverLane::default() }
     }
 
     /// Attaches a new stream, on which the sender has acknowledged `seen` answers. Returns the last

@@ -150,9 +150,7 @@ impl InboundLanes {
             return;
         };
         if let Err(error) = queue.try_send(attach) {
-            let (mpsc::error::TrySendError::Full(attach)
-            | mpsc::error::TrySendError::Closed(attach)) = error;
-            reject_stream(attach.streams);
+            reject_stream(error.into_inner().streams);
         }
     }
 

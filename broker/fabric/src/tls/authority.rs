@@ -14,7 +14,9 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 use webpki::anchor_from_trusted_cert;
 
-use super::dev_ca::{DevAuthority, DevAuthorityError, NodeCertificate, write_key};
+use super::dev_ca::{
+    DevAuthority, DevAuthorityError, NodeCertificate, unwritable, write_file, write_key,
+};
 use super::issued::IssuedRecord;
 use crate::tls::TlsFiles;
 
@@ -88,11 +90,8 @@ impl Authority {
         (params.not_before, params.not_after) = validity_period(Duration::days(days.into()));
         let NodeCertificate { certificate, key } = self.signer.sign(params)?;
 
-        let file = directory.join("tls.crt");
-        fs::write(&file, certificate)
-            .map_err(|error| DevAuthorityError::Unwritable { file, error })?;
-        let file = directory.join("tls.key");
-        write_key(&file, &key).map_err(|error| DevAuthorityError::Unwritable { file, error })
+        write_file(&directory.join("tls.crt"), &certificate)?;
+        write_key(&directory.join("tls.key"), &key)
     }
 
     /// Revokes every certificate issued for a node so far. Nodes learn of it from the list that
@@ -117,8 +116,7 @@ impl Authority {
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let pem = list.signed_by(self.signer.issuer())?.pem()?;
-        let file = directory.join("crl.pem");
-        fs::write(&file, pem).map_err(|error| DevAuthorityError::Unwritable { file, error })
+        write_file(&directory.join("crl.pem"), &pem)
     }
 }
 
@@ -128,11 +126,6 @@ fn create_signer(
     key_file: &Path,
     cluster: &ClusterName,
 ) -> Result<DevAuthority, DevAuthorityError> {
-    let unwritable = |file: &Path, error| {
-        let file = file.to_owned();
-        DevAuthorityError::Unwritable { file, error }
-    };
-
     let mut params = DevAuthority::params(cluster);
     (params.not_before, params.not_after) = validity_period(AUTHORITY_LIFETIME);
     let key = KeyPair::generate()?;
@@ -140,9 +133,9 @@ fn create_signer(
 
     let directory = file.parent().unwrap_or(Path::new(""));
     fs::create_dir_all(directory).map_err(|error| unwritable(directory, error))?;
-    fs::write(file, &certificate).map_err(|error| unwritable(file, error))?;
+    write_file(file, &certificate)?;
     // Write the key last: with it, the authority is complete.
-    write_key(key_file, &key.serialize_pem()).map_err(|error| unwritable(key_file, error))?;
+    write_key(key_file, &key.serialize_pem())?;
     Ok(DevAuthority::from_parts(cluster, certificate, params, key))
 }
 

@@ -128,12 +128,8 @@ impl DevAuthority {
         names: Vec<String>,
     ) -> Result<(), DevAuthorityError> {
         let NodeCertificate { certificate, key } = self.listener(names)?;
-        let cert_file = directory.join("edge.pem");
-        let key_file = directory.join("edge.key");
-        fs::write(&cert_file, certificate)
-            .map_err(|error| DevAuthorityError::Unwritable { file: cert_file, error })?;
-        write_key(&key_file, &key)
-            .map_err(|error| DevAuthorityError::Unwritable { file: key_file, error })
+        write_file(&directory.join("edge.pem"), &certificate)?;
+        write_key(&directory.join("edge.key"), &key)
     }
 
     /// Writes the authority's certificate and a node's certificate and key to the directory, and
@@ -152,13 +148,10 @@ impl DevAuthority {
             crl_file: None,
         };
 
-        let unwritable =
-            |file: &Path, error| DevAuthorityError::Unwritable { file: file.to_owned(), error };
         fs::create_dir_all(directory).map_err(|error| unwritable(directory, error))?;
-        for (file, text) in [(&files.ca_file, &self.certificate), (&files.cert_file, certificate)] {
-            fs::write(file, text).map_err(|error| unwritable(file, error))?;
-        }
-        write_key(&files.key_file, key).map_err(|error| unwritable(&files.key_file, error))?;
+        write_file(&files.ca_file, &self.certificate)?;
+        write_file(&files.cert_file, certificate)?;
+        write_key(&files.key_file, key)?;
         Ok(files)
     }
 
@@ -182,13 +175,23 @@ impl DevAuthority {
 
 /// Writes a key to a new file, which replaces any old one. Sets the mode when creating the file, so
 /// that others can never read the key.
-pub(crate) fn write_key(file: &Path, key: &str) -> io::Result<()> {
-    match fs::remove_file(file) {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
+pub(crate) fn write_key(path: &Path, key: &str) -> Result<(), DevAuthorityError> {
+    let failed = |error| unwritable(path, error);
+    if let Err(error) = fs::remove_file(path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(failed(error));
     }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(KEY_MODE).open(file)?;
-    file.write_all(key.as_bytes())?;
-    file.sync_all()
+    let file = OpenOptions::new().write(true).create_new(true).mode(KEY_MODE).open(path);
+    let mut file = file.map_err(failed)?;
+    file.write_all(key.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)
+}
+
+/// Writes a file that is not secret, such as a certificate.
+pub(crate) fn write_file(path: &Path, text: &str) -> Result<(), DevAuthorityError> {
+    fs::write(path, text).map_err(|error| unwritable(path, error))
+}
+
+pub(crate) fn unwritable(file: &Path, error: io::Error) -> DevAuthorityError {
+    DevAuthorityError::Unwritable { file: file.to_owned(), error }
 }

@@ -22,6 +22,8 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use hyper::body::Frame;
+use posthorn_auth::principal::Verb;
+use posthorn_auth::scope::Scope;
 use posthorn_authorization::callers::{
     Caller, Callers, CertificateNames, Denial, OpenCall, Revoked,
 };
@@ -184,6 +186,11 @@ impl AuthenticatedCall {
 pub(crate) fn authenticated_caller<T>(request: &tonic::Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
     caller.ok_or_else(|| Status::internal("the caller was not authenticated"))
+}
+
+/// Returns the stages for which the caller has the permission `verb`. Fails if there are none.
+pub(crate) fn caller_scope<T>(request: &tonic::Request<T>, verb: Verb) -> Result<Scope, Status> {
+    Ok(authenticated_caller(request)?.scope(verb).map_err(ApiError::from)?)
 }
 
 /// Reports a call that has failed for lack of a permission, unless its method has already reported

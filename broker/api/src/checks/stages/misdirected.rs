@@ -13,6 +13,8 @@ use posthorn_stages::{Stage, Stages};
 use posthorn_telemetry::RejectionCause;
 use posthorn_types::ids::ConnectionId;
 
+use crate::checks::callers::rejections;
+
 /// One misdirected call. Its advice names only stages for which the caller has a permission.
 pub(crate) struct MisdirectedCall<'a> {
     wrong: WrongAddress<'a>,
@@ -66,11 +68,7 @@ impl<'a> MisdirectedCall<'a> {
 
     /// Counts the call, and lists it among the failures under `names`: an API ID and a stage.
     pub(crate) fn record(&self, engine: &Engine, names: [&str; 2], advice: &str) {
-        let rejected = match self.intended_stage() {
-            Some(stage) => &stage.metrics.calls_rejected,
-            None => &engine.metrics().callers.rejected,
-        };
-        rejected.at(RejectionCause::Address).increment(1);
+        rejections::count(engine, self.intended_stage(), RejectionCause::Address);
         self.wrong.record_call(names, advice);
     }
 

@@ -10,10 +10,10 @@ use posthorn_proto::v1::{
 use posthorn_types::message::outcome::ConnectionDetails;
 use tonic::{Request, Response, Status};
 
-use crate::checks::callers::authentication::authenticated_caller;
+use crate::checks::callers::authentication::{authenticated_caller, caller_scope};
 use crate::checks::grpc_status::ApiError;
 use crate::checks::inputs::fields::parse_connection_id;
-use crate::services::connections::{ConnectionApi, authorize};
+use crate::services::connections::ConnectionApi;
 use crate::services::{ended_connections, listing};
 
 impl ConnectionApi {
@@ -22,7 +22,7 @@ impl ConnectionApi {
         request: Request<GetConnectionRequest>,
     ) -> Result<Response<GetConnectionResponse>, Status> {
         let deadline = self.deadline(&request);
-        let scope = authorize(&request, Verb::Get)?;
+        let scope = caller_scope(&request, Verb::Get)?;
         let id = parse_connection_id(&request.get_ref().connection_id).map_err(ApiError::from)?;
 
         let found = self.engine.calls.get(id, scope, deadline).await.map_err(ApiError::from)?;
@@ -66,7 +66,7 @@ impl ConnectionApi {
         request: Request<ListConnectionsRequest>,
     ) -> Result<Response<ListConnectionsResponse>, Status> {
         let deadline = self.deadline(&request);
-        let scope = authorize(&request, Verb::List)?;
+        let scope = caller_scope(&request, Verb::List)?;
         let caller = authenticated_caller(&request)?;
         let marks_ended = request.get_ref().mark_ended;
         let (query, next_page) =

@@ -85,13 +85,11 @@ impl DeploymentAccess {
     /// none.
     pub(super) fn require_grant(&self, api: &str) -> Result<&Grant, Status> {
         self.require_deploy(api)?;
-        let grant = self.config.grants.of(api).ok_or_else(|| ApiError {
-            code: Code::FailedPrecondition,
-            reason: "NOT_GRANTED",
-            message: format!(
+        let grant = self.config.grants.of(api).ok_or_else(|| {
+            let message = format!(
                 "api_id: `{api}` has no grant: ask the operator to add it to `deployed_apis`"
-            ),
-            retry_after: None,
+            );
+            ApiError::new(Code::FailedPrecondition, "NOT_GRANTED", message)
         })?;
         Ok(grant)
     }

@@ -60,8 +60,7 @@ pub(super) fn stream(
 
 /// Returns the error for an export that may succeed if it is retried.
 pub(super) fn busy(message: &str) -> Status {
-    let message = message.to_owned();
-    ApiError { code: Code::Unavailable, reason: "BUSY", message, retry_after: None }.into()
+    ApiError::new(Code::Unavailable, "BUSY", message).into()
 }
 
 /// Writes the part of `source` that the caller may read, as JSON. Blocks.

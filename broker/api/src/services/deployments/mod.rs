@@ -41,7 +41,7 @@ use tonic::{Request, Response, Status};
 
 use crate::calls::responses::Responses;
 use crate::checks::callers::audit::Audit;
-use crate::checks::grpc_status::{ApiError, BadRequest};
+use crate::checks::grpc_status::{ApiError, invalid};
 use crate::checks::inputs::fields::{TIMEOUT_MAX, request_deadline};
 use crate::services::bans;
 use crate::services::deployments::access::DeploymentAccess;
@@ -383,8 +383,4 @@ fn parse_revision(text: &str) -> Result<Option<Revision>, Status> {
     }
     let message = "expected_revision: must be a revision from an earlier response";
     Revision::parse(text).map(Some).ok_or_else(|| invalid(message))
-}
-
-fn invalid(message: &'static str) -> Status {
-    ApiError::from(BadRequest::Invalid(message)).into()
 }

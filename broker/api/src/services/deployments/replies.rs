@@ -115,7 +115,7 @@ pub(super) fn to_status(error: DeployError) -> Status {
         let end = message.floor_char_boundary(MESSAGE_BYTES_MAX);
         message.truncate(message[..end].rfind('\n').unwrap_or(end));
     }
-    ApiError { code, reason, message, retry_after: None }.into()
+    ApiError::new(code, reason, message).into()
 }
 
 /// Returns the gRPC code and the machine-readable reason for an error.

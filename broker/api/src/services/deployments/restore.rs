@@ -14,8 +14,9 @@ use posthorn_proto::v1::RestoredStage;
 use posthorn_types::ids::NodeId;
 use tonic::Status;
 
+use crate::checks::grpc_status::invalid;
 use crate::services::deployments::replies::to_status;
-use crate::services::deployments::{AUTHOR_BYTES_MAX, NOTE_BYTES_MAX, invalid};
+use crate::services::deployments::{AUTHOR_BYTES_MAX, NOTE_BYTES_MAX};
 
 /// Moves the documents out of `restored`, and returns the stored form of each. An unreadable one
 /// becomes `None`, and is left out of the restore.

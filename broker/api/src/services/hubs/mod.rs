@@ -104,10 +104,7 @@ pub(crate) fn is_route(path: &str) -> bool {
 }
 
 pub(crate) async fn handle(State(hubs): State<Arc<HubApi>>, request: Request) -> Response {
-    match hubs.respond(request).await {
-        Ok(response) => response,
-        Err(rejection) => rejection.into_response(),
-    }
+    hubs.respond(request).await.unwrap_or_else(HubRejection::into_response)
 }
 
 impl HubApi {

@@ -70,12 +70,9 @@ impl IntoResponse for HubRejection {
                 (StatusCode::NOT_FOUND, code, "it does not exist".to_owned())
             }
             HubRejection::Throttled(throttled) => {
-                let seconds = retry_after_seconds(throttled.retry_after).to_string();
-                let mut response = StatusCode::TOO_MANY_REQUESTS.into_response();
-                if let Ok(seconds) = seconds.parse() {
-                    response.headers_mut().insert(header::RETRY_AFTER, seconds);
-                }
-                return response;
+                let seconds = HeaderValue::from(retry_after_seconds(throttled.retry_after));
+                let headers = [(header::RETRY_AFTER, seconds)];
+                return (StatusCode::TOO_MANY_REQUESTS, headers).into_response();
             }
             HubRejection::Partial { accepted, rejected } => {
                 let message = format!(

@@ -215,10 +215,6 @@ impl ManagementRejection {
     }
 
     fn into_parts(self) -> ErrorParts {
-        let parts = |status, exception, message: &str| {
-            let body = json!({ "message": message }).to_string();
-            ErrorParts { status, exception, body, retry_after: None }
-        };
         match self {
             ManagementRejection::UnknownPath => {
                 parts(StatusCode::FORBIDDEN, "ForbiddenException", "Forbidden")
@@ -316,39 +312,31 @@ fn undelivered_parts(error: DeliverError) -> ErrorParts {
         DeliverError::TooSlow | DeliverError::TooManyGroups | DeliverError::Overloaded => {
             too_many_requests(None, &error.to_string())
         }
-        DeliverError::KeyReused => ErrorParts {
-            status: StatusCode::CONFLICT,
-            exception: "ConflictException",
-            body: json!({ "message": error.to_string() }).to_string(),
-            retry_after: None,
-        },
+        DeliverError::KeyReused => {
+            parts(StatusCode::CONFLICT, "ConflictException", &error.to_string())
+        }
         DeliverError::History(_) => api_error_parts(error.into()),
         DeliverError::Unavailable(why) => unavailable(&why.to_string()),
-        DeliverError::Unknown => ErrorParts {
-            status: StatusCode::GATEWAY_TIMEOUT,
-            exception: "GatewayTimeoutException",
-            body: json!({ "message": error.to_string() }).to_string(),
-            retry_after: None,
-        },
+        DeliverError::Unknown => {
+            parts(StatusCode::GATEWAY_TIMEOUT, "GatewayTimeoutException", &error.to_string())
+        }
     }
 }
 
 fn too_many_requests(retry_after: Option<Duration>, message: &str) -> ErrorParts {
-    ErrorParts {
-        status: StatusCode::TOO_MANY_REQUESTS,
-        exception: "LimitExceededException",
-        body: json!({ "message": message }).to_string(),
-        retry_after: Some(retry_after_seconds(retry_after)),
-    }
+    let error = parts(StatusCode::TOO_MANY_REQUESTS, "LimitExceededException", message);
+    ErrorParts { retry_after: Some(retry_after_seconds(retry_after)), ..error }
 }
 
 fn unavailable(message: &str) -> ErrorParts {
-    ErrorParts {
-        status: StatusCode::SERVICE_UNAVAILABLE,
-        exception: "ServiceUnavailableException",
-        body: json!({ "message": message }).to_string(),
-        retry_after: Some(1),
-    }
+    let error = parts(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailableException", message);
+    ErrorParts { retry_after: Some(1), ..error }
+}
+
+/// Returns the parts of an error whose body has only a message.
+fn parts(status: StatusCode, exception: &'static str, message: &str) -> ErrorParts {
+    let body = json!({ "message": message }).to_string();
+    ErrorParts { status, exception, body, retry_after: None }
 }
 
 /// Formats the details of a connection as JSON, with the same white space as API Gateway.

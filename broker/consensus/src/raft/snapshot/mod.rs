@@ -96,10 +96,7 @@ impl Snapshots {
     /// Opens the folder of snapshots, and verifies the newest one. Blocks.
     pub(crate) fn open(dir: &Path) -> Result<Snapshots, SnapshotError> {
         let newest = open_dir(dir).map_err(|error| SnapshotError::io(dir, error))?;
-        let current = match newest {
-            Some(path) => Some(open_current(&path)?),
-            None => None,
-        };
+        let current = newest.as_deref().map(open_current).transpose()?;
         let shared = SnapshotsState {
             dir: dir.to_owned(),
             current: Mutex::new(current),
