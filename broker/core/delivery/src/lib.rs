@@ -119,36 +119,29 @@ pub use crate::settings::{
     ClusterSizes, DeliverySettings, FindProtocol, HISTORY_UNUSED_MAX, REVIEW_INTERVAL, SLICE,
 };
 
-/// The components of one node. Callers use the public ones directly, as in
-/// `delivery.posts.send(…)`. Each type has its own description.
+/// The components of one node. Callers reach them by methods, as in
+/// `delivery.posts().send(…)`. Each type has its own description.
 pub struct Delivery<H: Host> {
-    pub budget: Arc<Budget>,
-    pub registry: Arc<ConnectionRegistry<H>>,
-    pub members: Arc<TopicMembers<H>>,
-    pub local: Arc<LocalConnections<H>>,
-    pub rules: Arc<HistoryRules<H>>,
-    pub receipts: Arc<Receipts<H>>,
-    pub finished: Arc<FinishedCalls<H>>,
-    pub closes: Arc<FinalCloses<H>>,
-    pub interest: Arc<Interest<H>>,
-    pub history: Arc<HistoryClient<H>>,
-    pub cells: Arc<Cells<H>>,
-    pub forwarding: Arc<Forwarding<H>>,
-    pub stage_deletions: Arc<StageDeletions<H>>,
-    pub absences: Arc<Absences<H>>,
-    pub standbys: Arc<Standbys<H>>,
-    pub copies: Arc<Copies<H>>,
-    pub swaps: Arc<Swaps<H>>,
-    pub leaving: Arc<LeavingStandby<H>>,
-    pub successors: Arc<Successors<H>>,
-    pub commands: Arc<Commands<H>>,
-    pub bans: Arc<BanEnforcer<H>>,
-    pub posts: Arc<Posts<H>>,
-    pub publisher: Arc<Publisher<H>>,
-    pub partitions: Arc<Partitions<H>>,
-    pub watches: Arc<Watches<H>>,
-    pub user_limits: Arc<UserLimits<H>>,
-    pub monitor: Arc<PeerMonitor<H>>,
+    local: Arc<LocalConnections<H>>,
+    finished: Arc<FinishedCalls<H>>,
+    closes: Arc<FinalCloses<H>>,
+    interest: Arc<Interest<H>>,
+    history: Arc<HistoryClient<H>>,
+    forwarding: Arc<Forwarding<H>>,
+    stage_deletions: Arc<StageDeletions<H>>,
+    absences: Arc<Absences<H>>,
+    standbys: Arc<Standbys<H>>,
+    copies: Arc<Copies<H>>,
+    swaps: Arc<Swaps<H>>,
+    leaving: Arc<LeavingStandby<H>>,
+    successors: Arc<Successors<H>>,
+    commands: Arc<Commands<H>>,
+    bans: Arc<BanEnforcer<H>>,
+    posts: Arc<Posts<H>>,
+    publisher: Arc<Publisher<H>>,
+    partitions: Arc<Partitions<H>>,
+    watches: Arc<Watches<H>>,
+    user_limits: Arc<UserLimits<H>>,
     host: Arc<H>,
     peers: Arc<Peers<H>>,
     readers: Arc<Readers<H>>,
@@ -162,7 +155,7 @@ pub struct Delivery<H: Host> {
 
 impl<H: Host> Delivery<H> {
     /// Creates all components of a node, and connects them with each other.
-    pub fn new(host: Arc<H>, budget: Arc<Budget>, settings: DeliverySettings) -> Arc<Delivery<H>> {
+    pub fn new(host: Arc<H>, budget: &Arc<Budget>, settings: DeliverySettings) -> Arc<Delivery<H>> {
         let DeliverySettings { node, disk, find_protocol, .. } = settings;
         // `Peers` is the lowest component, but its events concern higher ones. So it reports them
         // to the `Delivery` that is being built here, through a weak reference.
@@ -175,7 +168,7 @@ impl<H: Host> Delivery<H> {
             };
             let peers = Peers::new(&host, node, settings.sizes, Arc::new(listener));
 
-            let local = LocalConnections::new(&host, &budget, &peers, settings);
+            let local = LocalConnections::new(&host, budget, &peers, settings);
             let registry = local.registry.clone();
             let members = local.members.clone();
             let interest = Interest::new(&host, &members, &peers);
@@ -210,16 +203,9 @@ impl<H: Host> Delivery<H> {
                 leaving: LeavingStandby::new(&host, &peers, &standbys, &copies),
                 repairs: StandbyRepairs::new(&host, &peers, &local, &standbys),
                 user_limits: UserLimits::new(&host, &members, &posts, &publisher),
-                cells: history.cells.clone(),
                 forwarding: Forwarding::new(&host, &history),
                 stage_deletions: StageDeletions::new(&host, &peers),
-                monitor: peers.monitor.clone(),
-                rules: local.rules.clone(),
-                receipts: local.receipts.clone(),
                 host,
-                budget,
-                registry,
-                members,
                 local,
                 finished,
                 closes,
@@ -284,8 +270,8 @@ impl<H: Host> Delivery<H> {
     /// Call this when a run joins or is evicted, when this node has regained an expired lease, and
     /// every [`REVIEW_INTERVAL`].
     pub fn review(&self) {
-        self.rules.review();
-        self.receipts.review();
+        self.local.rules.review();
+        self.local.receipts.review();
         self.closes.review();
         self.repairs.review();
         self.copies.review();
@@ -298,7 +284,7 @@ impl<H: Host> Delivery<H> {
         }
         self.absences.review();
         self.interest.review();
-        self.cells.review();
+        self.history.cells.review();
         self.partitions.review();
         self.readers.review();
         self.local.review(&self.copies.by_id);
@@ -334,13 +320,13 @@ impl<H: Host> Delivery<H> {
 
     /// Returns the sizes of the groups that match `query`. It scans all topics of this node.
     pub fn count_groups(&self, query: &GroupQuery<'_>) -> BTreeMap<Arc<str>, GroupSize> {
-        query.run(&self.members, &self.partitions)
+        query.run(&self.local.members, &self.partitions)
     }
 
     /// Number of connections of this node, including those that are opening, closing or moving
     /// here.
     pub fn connections(&self) -> usize {
-        self.copies.arriving() + self.registry.len()
+        self.copies.arriving() + self.local.registry.len()
     }
 
     /// Counts everything that this node holds or waits for, by name. All counts are zero at an idle
@@ -348,9 +334,9 @@ impl<H: Host> Delivery<H> {
     pub fn counters(&self) -> [(&'static str, usize); 12] {
         [
             ("connections", self.connections()),
-            ("topics", self.members.topic_count()),
+            ("topics", self.local.members.topic_count()),
             ("copies", self.copies.count()),
-            ("bytes", self.budget.bytes() as usize),
+            ("bytes", self.local.budget.bytes() as usize),
             ("posts", self.posts.len()),
             ("publishes", self.publisher.len() + self.local.rounds.len() + self.local.log.len()),
             (
@@ -369,7 +355,7 @@ impl<H: Host> Delivery<H> {
                     + self.history.len()
                     + self.readers.len()
                     + self.newest.len()
-                    + self.receipts.len(),
+                    + self.local.receipts.len(),
             ),
         ]
     }
@@ -412,13 +398,13 @@ impl<H: Host> Delivery<H> {
                 then(Verdict::Done.into());
             }
             Rpc::Receipts(receipts) => {
-                self.receipts.on_receipts(receipts);
+                self.local.receipts.on_receipts(receipts);
                 then(Verdict::Done.into());
             }
             Rpc::WantsReceipt(position) => {
-                then(self.receipts.on_request(from, position.into()).into());
+                then(self.local.receipts.on_request(from, position.into()).into());
             }
-            Rpc::Rules(rules) => then(self.rules.on_rules(from, rules)),
+            Rpc::Rules(rules) => then(self.local.rules.on_rules(from, rules)),
 
             // All others must be addressed to this node's current run.
             _ if self.host.lease_status().run != Some(to) => then(Verdict::Refused.into()),
@@ -451,7 +437,7 @@ impl<H: Host> Delivery<H> {
                 then(Verdict::Done.into());
             }
             Rpc::WaitFor(request) => {
-                progress::on_request(&self.copies, self.registry.clone(), &request, then);
+                progress::on_request(&self.copies, self.local.registry.clone(), &request, then);
             }
             Rpc::ListStranded(id) => then(self.copies.list_stranded(&id)),
             Rpc::Missed(publish) => {
@@ -465,6 +451,117 @@ impl<H: Host> Delivery<H> {
             Rpc::StageDeletion(request) => self.partitions.on_stage_deletion(to, &request, then),
             Rpc::Record(record) => then(self.partitions.on_record(to, &record).into()),
         }
+    }
+}
+
+/// The components that the node calls.
+impl<H: Host> Delivery<H> {
+    pub fn budget(&self) -> &Arc<Budget> {
+        &self.local.budget
+    }
+
+    pub fn registry(&self) -> &Arc<ConnectionRegistry<H>> {
+        &self.local.registry
+    }
+
+    pub fn members(&self) -> &Arc<TopicMembers<H>> {
+        &self.local.members
+    }
+
+    pub fn local(&self) -> &Arc<LocalConnections<H>> {
+        &self.local
+    }
+
+    pub fn rules(&self) -> &Arc<HistoryRules<H>> {
+        &self.local.rules
+    }
+
+    pub fn receipts(&self) -> &Arc<Receipts<H>> {
+        &self.local.receipts
+    }
+
+    pub fn finished(&self) -> &Arc<FinishedCalls<H>> {
+        &self.finished
+    }
+
+    pub fn closes(&self) -> &Arc<FinalCloses<H>> {
+        &self.closes
+    }
+
+    pub fn interest(&self) -> &Arc<Interest<H>> {
+        &self.interest
+    }
+
+    pub fn history(&self) -> &Arc<HistoryClient<H>> {
+        &self.history
+    }
+
+    pub fn cells(&self) -> &Arc<Cells<H>> {
+        &self.history.cells
+    }
+
+    pub fn forwarding(&self) -> &Arc<Forwarding<H>> {
+        &self.forwarding
+    }
+
+    pub fn stage_deletions(&self) -> &Arc<StageDeletions<H>> {
+        &self.stage_deletions
+    }
+
+    pub fn absences(&self) -> &Arc<Absences<H>> {
+        &self.absences
+    }
+
+    pub fn standbys(&self) -> &Arc<Standbys<H>> {
+        &self.standbys
+    }
+
+    pub fn copies(&self) -> &Arc<Copies<H>> {
+        &self.copies
+    }
+
+    pub fn swaps(&self) -> &Arc<Swaps<H>> {
+        &self.swaps
+    }
+
+    pub fn leaving(&self) -> &Arc<LeavingStandby<H>> {
+        &self.leaving
+    }
+
+    pub fn successors(&self) -> &Arc<Successors<H>> {
+        &self.successors
+    }
+
+    pub fn commands(&self) -> &Arc<Commands<H>> {
+        &self.commands
+    }
+
+    pub fn bans(&self) -> &Arc<BanEnforcer<H>> {
+        &self.bans
+    }
+
+    pub fn posts(&self) -> &Arc<Posts<H>> {
+        &self.posts
+    }
+
+    pub fn publisher(&self) -> &Arc<Publisher<H>> {
+        &self.publisher
+    }
+
+    pub fn partitions(&self) -> &Arc<Partitions<H>> {
+        &self.partitions
+    }
+
+    pub fn watches(&self) -> &Arc<Watches<H>> {
+        &self.watches
+    }
+
+    pub fn user_limits(&self) -> &Arc<UserLimits<H>> {
+        &self.user_limits
+    }
+
+    pub fn monitor(&self) -> &Arc<PeerMonitor<H>> {
+        &self.peers.monitor
     }
 }
 

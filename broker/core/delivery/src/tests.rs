@@ -104,7 +104,7 @@ pub(super) fn node(runs: &[NodeRun]) -> Arc<Delivery<TestHost>> {
         key_bytes_max: 1 << 20,
         find_protocol: posthorn_session::encodings::named,
     };
-    Delivery::new(host, Budget::new(limits, Counter(AtomicI64::new(0))), settings)
+    Delivery::new(host, &Budget::new(limits, Counter(AtomicI64::new(0))), settings)
 }
 
 /// Opens the connection of a reliable client, in one group.
@@ -125,7 +125,7 @@ pub(super) fn open(node: &Delivery<TestHost>, id: u8, group: &str) -> Arc<Handle
         attachment: (),
     };
     let handle = node.commands.open(connection, [group.into()]).handle;
-    node.members.show(&handle);
+    node.members().show(&handle);
     handle
 }
 

@@ -57,7 +57,7 @@ struct ApiLinks {
 impl AllCells {
     pub(crate) fn new(delivery: &Arc<Delivery>, cells: &Arc<Cells>) -> Arc<AllCells> {
         let links = ApiLinks { cells: cells.clone(), absent: Mutex::default() };
-        delivery.cells.connect(Arc::new(links));
+        delivery.cells().connect(Arc::new(links));
         Arc::new(AllCells { cells: cells.clone(), delivery: delivery.clone() })
     }
 
@@ -81,7 +81,7 @@ impl AllCells {
         let (sender, total) = tokio::sync::oneshot::channel();
         // This starts the calls in the other cells, and returns a callback for this cell's outcome.
         let on_local_outcome =
-            self.delivery.forwarding.forward_call(&call, Box::new(|sum| drop(sender.send(sum))));
+            self.delivery.forwarding().forward_call(&call, Box::new(|sum| drop(sender.send(sum))));
         on_local_outcome(local.await);
         total.await.unwrap_or(Err(DeliverError::Unknown))
     }
@@ -106,7 +106,8 @@ impl AllCells {
                 required_cells: RequiredCells::All,
                 deadline,
             };
-            responses.push(await_callback(move |then| self.delivery.cells.call(cell, &call, then)));
+            responses
+                .push(await_callback(move |then| self.delivery.cells().call(cell, &call, then)));
         }
         while let Some(response) = responses.next().await {
             if response.and_then(Result::ok).is_some_and(|reached| reached.has_arrived) {
@@ -119,7 +120,7 @@ impl AllCells {
     /// Returns the response to a *probe*, with which another cell checks that this one is
     /// reachable. The response covers only the stages in `scope`.
     pub fn on_probe(&self, scope: &Scope) -> Reached {
-        self.delivery.cells.on_probe(|topics| scope.covers_stage(&topics.api, &topics.stage))
+        self.delivery.cells().on_probe(|topics| scope.covers_stage(&topics.api, &topics.stage))
     }
 
     /// Performs one step of the exchange with which another cell's copy of a *history* (the stored
@@ -130,7 +131,7 @@ impl AllCells {
         step: bytes::Bytes,
         deadline: Instant,
     ) -> BroadcastOutcome {
-        let catch_up = &self.delivery.history.catch_up;
+        let catch_up = &self.delivery.history().catch_up;
         let response = await_callback(|then| catch_up.on_exchange(topic, step, deadline, then));
         response.await.unwrap_or(Err(DeliverError::Unknown))
     }
@@ -162,7 +163,7 @@ impl Forwarder for AllCells {
             drop(span);
             respond(total);
         };
-        self.delivery.forwarding.forward(request, deadline, context, Box::new(respond))
+        self.delivery.forwarding().forward(request, deadline, context, Box::new(respond))
     }
 }
 

@@ -51,7 +51,7 @@ pub async fn for_each_connection(
     mut visit: impl FnMut(Arc<ConnectionHandle>) + Send + 'static,
 ) {
     let visit = move |(): &mut (), handle| visit(handle);
-    await_callback(|then| delivery.local.fold(delivery.registry.iter(), (), visit, then)).await;
+    await_callback(|then| delivery.local().fold(delivery.registry().iter(), (), visit, then)).await;
 }
 
 /// Watches for *runs* (lifetimes of nodes in the cluster) that leave or are evicted. Ends the

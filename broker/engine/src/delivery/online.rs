@@ -86,7 +86,7 @@ impl OnlineLists {
         // as new. Standby copies of other nodes' connections are skipped.
         if self.stages.load().all().any(|stage| !stage.topics.is_empty()) {
             let lists = self.clone();
-            self.delivery.local.for_each(move |handle| {
+            self.delivery.local().for_each(move |handle| {
                 if handle.read(|session| session.profile.is_visible && !session.is_copy()) {
                     lists.on_shown(&handle);
                 }
@@ -171,7 +171,7 @@ impl OnlineLists {
                 let is_due =
                     move |id, profile: &Profile| waiting.contains(&id) && is_reader(profile);
                 let notified = await_callback(|then| {
-                    self.delivery.local.notify(topic, Notice::OnlineUnknown, is_due, then);
+                    self.delivery.local().notify(topic, Notice::OnlineUnknown, is_due, then);
                 });
                 missed = notified.await?.missed;
             }
@@ -218,7 +218,7 @@ impl OnlineLists {
             let Some(online) = &online else { continue };
 
             let pause =
-                PAUSE_MIN + PAUSE_PER_MEMBER * self.delivery.members.snapshot(topic).len() as u32;
+                PAUSE_MIN + PAUSE_PER_MEMBER * self.delivery.members().snapshot(topic).len() as u32;
 
             // Build the list, within the limits of a notice. `count` includes the omitted users.
             let count = online.users().len();
@@ -245,7 +245,7 @@ impl OnlineLists {
             };
             let notice = Notice::Online { users: &users, count, user_data: &user_data };
             let notified =
-                await_callback(|then| self.delivery.local.notify(topic, notice, is_due, then))
+                await_callback(|then| self.delivery.local().notify(topic, notice, is_due, then))
                     .await?;
             missed = notified.missed;
             tokio::time::sleep(pause + PAUSE_PER_BYTE * bytes as u32 * notified.members).await;
@@ -285,7 +285,7 @@ impl OnlineLists {
         // Scan the members, and stop at the first reader. If the scan has counted all members,
         // there is no reader.
         let is_reader = self.reader_filter(topic);
-        let members = self.delivery.members.snapshot(topic);
+        let members = self.delivery.members().snapshot(topic);
         let total = members.len();
         let non_readers = members
             .into_iter()
@@ -295,7 +295,7 @@ impl OnlineLists {
             .take_while(|reads| !reads);
         let add_one = |count: &mut usize, _| *count += 1;
         let scanned =
-            await_callback(|then| self.delivery.local.fold(non_readers, 0, add_one, then)).await;
+            await_callback(|then| self.delivery.local().fold(non_readers, 0, add_one, then)).await;
         if scanned != Some(total) {
             return false;
         }
@@ -317,7 +317,7 @@ impl OnlineLists {
         };
         let events = members.into_iter().map(MemberEvent::Joined).chain(changes);
         let apply = |online: &mut OnlineUsers, event| online.on_event(&event);
-        await_callback(|then| self.delivery.local.fold(events, online, apply, then)).await
+        await_callback(|then| self.delivery.local().fold(events, online, apply, then)).await
     }
 }
 

@@ -64,7 +64,7 @@ impl Presence {
         let changed = Arc::new(Notify::new());
         let waker = changed.clone();
         let begun = await_callback(|then| {
-            self.delivery.watches.begin(topic, move || waker.notify_one(), then);
+            self.delivery.watches().begin(topic, move || waker.notify_one(), then);
         });
         let watch = begun.await.ok_or(DeliverError::NO_QUORUM)??;
         Ok(MemberWatch { watch, changed, has_begun: false, _permit: permit })

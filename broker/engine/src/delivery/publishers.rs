@@ -276,7 +276,7 @@ impl Publishers {
             if spans_cells {
                 respond = self.forwarder.forward(&mut request, deadline, respond);
             }
-            self.delivery.publisher.send(request, deadline, None, respond);
+            self.delivery.publisher().send(request, deadline, None, respond);
             return;
         };
 
@@ -415,7 +415,7 @@ impl Publishers {
                 token: TokenAge::Absent,
                 ..session.profile.identity(&sender.info)
             };
-            self.delivery.bans.authorize(&client).is_err()
+            self.delivery.bans().authorize(&client).is_err()
         })
     }
 
@@ -540,7 +540,7 @@ impl Publishers {
             return;
         }
         let owner = source.client().map(|sender| sender.owner);
-        self.delivery.publisher.send_and_settle(request, deadline, owner, respond, on_settled);
+        self.delivery.publisher().send_and_settle(request, deadline, owner, respond, on_settled);
     }
 
     /// Lists a publish among its stage's failures if it has broken a rule of its history.
@@ -607,7 +607,7 @@ impl NodeConditions<QueuedPublish> for Publishers {
     }
 
     fn has_silent_peer(&self) -> bool {
-        self.delivery.publisher.has_silent_peer()
+        self.delivery.publisher().has_silent_peer()
     }
 
     fn connections(&self) -> u64 {

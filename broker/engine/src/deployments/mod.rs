@@ -421,7 +421,7 @@ impl DeployOperation<'_> {
                 }
                 removal::RemovalStep::AwaitDisconnects => sleep(RETRY_PAUSE).await,
                 removal::RemovalStep::DeleteHistories => {
-                    let deletions = &self.deployer.participant.engine.delivery.stage_deletions;
+                    let deletions = self.deployer.participant.engine.delivery.stage_deletions();
                     let deleted =
                         await_callback(|then| deletions.delete_all(stage, self.deadline, then));
                     deleted.await.and_then(Result::ok).ok_or(DeployError::Unknown)?;

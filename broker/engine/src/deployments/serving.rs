@@ -272,7 +272,7 @@ impl StageKeeper {
 pub(super) fn close_clients(engine: &Engine, api: &str, stage: &str, then: BoxThen<u64>) {
     let topic = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone };
     let frame = CloseFrame { code: 1001, reason: "The stage was removed".into() };
-    engine.delivery.commands.close_members(&topic, frame, then);
+    engine.delivery.commands().close_members(&topic, frame, then);
 }
 
 /// Returns all deployed stages, each with its current document.

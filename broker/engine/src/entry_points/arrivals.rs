@@ -101,7 +101,7 @@ impl ArrivalWait {
                 drop(permit);
                 then(arrival);
             };
-            arrivals.delivery.receipts.wait(published, until.min(respond_at), then);
+            arrivals.delivery.receipts().wait(published, until.min(respond_at), then);
         });
 
         let arrival = tokio::select! {

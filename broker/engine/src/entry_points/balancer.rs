@@ -163,7 +163,7 @@ impl Balancer {
     /// Closes up to `count` connections with the oldest sockets. Renews the list `oldest` if it is
     /// outdated.
     fn close_oldest(&self, oldest: &mut OldestConnections, mut count: u64, cause: &CloseCause) {
-        let registry = &self.engine.delivery.registry;
+        let registry = self.engine.delivery.registry();
         if oldest.listed_at.is_none_or(|at| at.elapsed() >= LIST_AGE_MAX) {
             *oldest = OldestConnections::default();
             if count > 0 {

@@ -47,7 +47,7 @@ impl BanChecks {
 
     /// Returns the versions of the bans that name the client when `$connect` responds.
     pub(super) fn stamps(&self, info: &ConnectionInfo, response: &ConnectResponse) -> Vec<u64> {
-        self.0.bans.stamps(info, response.user_id.as_deref())
+        self.0.bans().stamps(info, response.user_id.as_deref())
     }
 
     /// Overrules the backend if it has named a banned user, or if a ban is newer than the earlier
@@ -61,7 +61,7 @@ impl BanChecks {
         stamps: &[u64],
         response: &mut ConnectResponse,
     ) {
-        let Err(cause) = self.0.bans.admit(handle, token, stamps) else { return };
+        let Err(cause) = self.0.bans().admit(handle, token, stamps) else { return };
         let rejection = handle.read(|session| {
             rejection_for(
                 cause,
@@ -74,7 +74,7 @@ impl BanChecks {
     }
 
     fn check(&self, client: &ClientIdentity<'_>) -> Result<(), ClientRejection> {
-        self.0.bans.authorize(client).map_err(|cause| rejection_for(cause, client))
+        self.0.bans().authorize(client).map_err(|cause| rejection_for(cause, client))
     }
 }
 

@@ -364,7 +364,7 @@ impl Calls {
             }
             // The deadline has passed. If the request is still queued at this node, withdraw it, so
             // that the caller learns that it was not sent.
-            delivery.posts.withdraw_late(connection);
+            delivery.posts().withdraw_late(connection);
             receiver.try_recv().unwrap_or(Err(DeliverError::Unknown))
         }
     }

@@ -68,14 +68,14 @@ impl Clients {
     /// groups, sends it their lists of online members, calls `$connected`, applies its user's limit
     /// of connections, and counts it.
     pub fn on_opened(&self, handle: &Arc<ConnectionHandle>) {
-        self.delivery.members.show(handle);
+        self.delivery.members().show(handle);
         self.online.on_shown(handle);
         self.keep_standby_if_configured(handle);
         let stages = self.stages.load_full();
         self.inbound.notify(&stages, handle, RouteKey::CONNECTED, None);
         if let Some(max) = stages.of(&handle.info).and_then(|stage| stage.connections_per_user_max)
         {
-            self.delivery.user_limits.on_opened(handle, max);
+            self.delivery.user_limits().on_opened(handle, max);
         }
 
         self.metrics.edge.opened.increment(1);
@@ -230,7 +230,7 @@ impl Clients {
     /// messages from backends. This may be called more than once.
     pub fn let_go(&self, handle: &Arc<ConnectionHandle>) {
         self.ended.on_ended(handle);
-        self.delivery.local.end(handle);
+        self.delivery.local().end(handle);
         self.hubs.on_ended(handle);
     }
 
@@ -244,9 +244,9 @@ impl Clients {
     /// already closing.
     pub fn drain(&self, id: ConnectionId, cause: CloseCause) -> bool {
         self.delivery
-            .registry
+            .registry()
             .get(id)
-            .is_some_and(|handle| self.delivery.standbys.drain(handle, cause))
+            .is_some_and(|handle| self.delivery.standbys().drain(handle, cause))
     }
 
     /// Closes all connections of this node, and waits until they have ended or `time_max` has
@@ -270,7 +270,7 @@ impl Clients {
     }
 
     pub(crate) fn handles(&self) -> impl Iterator<Item = Arc<ConnectionHandle>> + use<> {
-        self.delivery.registry.iter()
+        self.delivery.registry().iter()
     }
 }
 

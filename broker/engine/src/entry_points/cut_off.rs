@@ -89,7 +89,7 @@ impl CutOffMonitor {
     /// Probes the standbys of all connections, and stores those to which clients must be sent.
     async fn update_unreachable_standbys(&self) {
         let mut standbys = BTreeSet::new();
-        for handle in self.delivery.registry.iter() {
+        for handle in self.delivery.registry().iter() {
             standbys.extend(self.standby_of(&handle));
             // There may be millions of connections, so let other tasks run.
             tokio::task::coop::consume_budget().await;

@@ -212,7 +212,7 @@ impl Handshakes {
         // their messages yet. `call_connect` joins them later.
         let groups = if replaces_groups(stage) { &[] } else { parts.groups.as_slice() };
         let connection = NewConnection { info, owner: *owner, group_client, options, attachment };
-        let joining = self.delivery.commands.open(connection, groups.iter().cloned());
+        let joining = self.delivery.commands().open(connection, groups.iter().cloned());
         let tagged = add_tags(&joining.handle, joining.handle.info.context(TAGS), &[]);
         debug_assert_eq!(tagged, Ok(()), "`authorize` rejects credentials with invalid tags");
         if let Some(names) = stage.topics.presence_data.clone() {
@@ -243,7 +243,7 @@ impl Handshakes {
             // Wait until publishes at all nodes know of the connection's groups. `change` is never
             // `None` here, because it was committed.
             let announced = await_callback(|then| {
-                delivery.interest.leases.announce(run, change.unwrap_or(0), then);
+                delivery.interest().leases.announce(run, change.unwrap_or(0), then);
             });
             announced.await.is_some()
         }

@@ -42,19 +42,19 @@ impl Clients {
     ) {
         // Notify the operators who tail this connection.
         handle.attachment.tails.show(|_| TailEventKind::Recovered);
-        self.delivery.absences.on_reconnected(now, handle);
+        self.delivery.absences().on_reconnected(now, handle);
         handle.with(|session, _| {
             session.resume(now);
             session.set_relay(relay);
         });
 
         if handle.read(Session::should_begin_copy) {
-            self.delivery.standbys.keep_standby(handle);
+            self.delivery.standbys().keep_standby(handle);
         }
         record_new_socket(handle);
         self.hubs.on_resumed(handle);
         // Close the connection if it is banned.
-        self.delivery.bans.on_arrived(handle);
+        self.delivery.bans().on_arrived(handle);
         if handle.read(Session::is_departing) {
             handle.close(self.drain_cause.clone());
         }
@@ -76,7 +76,7 @@ impl Clients {
     /// Waits until the connection can move to the node that relays its client.
     pub async fn prepare_swap(&self, handle: &Arc<ConnectionHandle>) -> Swap {
         loop {
-            match await_callback(|then| self.delivery.swaps.prepare(handle.clone(), then)).await {
+            match await_callback(|then| self.delivery.swaps().prepare(handle.clone(), then)).await {
                 Some(Ok(swap)) => return swap,
                 Some(Err(pause)) => tokio::time::sleep(pause).await,
                 // The node is stopping.
@@ -94,7 +94,8 @@ impl Clients {
     /// Moves a connection to another node while its client is disconnected. Returns false if no
     /// other node can take it.
     pub async fn hand_over(&self, handle: &Arc<ConnectionHandle>) -> bool {
-        let has_moved = await_callback(|then| self.delivery.standbys.hand_over(handle, then)).await
+        let has_moved = await_callback(|then| self.delivery.standbys().hand_over(handle, then))
+            .await
             == Some(true);
         if !has_moved {
             let api = &handle.info.endpoint.api_id;
@@ -114,7 +115,7 @@ impl Clients {
         handle.attachment.metrics.outcomes.on_opened(&handle.info);
         self.hubs.on_taken_over(&handle);
         self.online.on_shown(&handle);
-        self.delivery.bans.on_arrived(&handle);
+        self.delivery.bans().on_arrived(&handle);
         self.keep_standby_if_configured(&handle);
 
         // The client is not new, so the stage's limit of connections does not apply.
@@ -140,7 +141,7 @@ impl Clients {
     pub(super) fn keep_standby_if_configured(&self, handle: &Arc<ConnectionHandle>) {
         if self.stages.load_full().of(&handle.info).is_some_and(|stage| stage.connection_copies > 1)
         {
-            self.delivery.standbys.keep_standby(handle);
+            self.delivery.standbys().keep_standby(handle);
         }
     }
 }

@@ -151,7 +151,7 @@ impl Engine {
             key_bytes_max: limits.key_bytes_max,
             find_protocol: posthorn_session::encodings::named,
         };
-        let delivery = Delivery::new(driver.clone(), budget(edge), settings);
+        let delivery = Delivery::new(driver.clone(), &budget(edge), settings);
 
         let cells = Arc::new(Cells::new(&services));
         let all_cells = AllCells::new(&delivery, &cells);
@@ -303,7 +303,7 @@ impl Engine {
 
     /// Updates the gauges of bytes in outbound queues, and in the calls that fill them.
     pub fn measure_outboxes(&self) {
-        self.metrics().edge.outbox_bytes.set(self.delivery.budget.bytes() as f64);
+        self.metrics().edge.outbox_bytes.set(self.delivery.budget().bytes() as f64);
         self.metrics().callers.bytes.set(self.calls.memory.bytes() as f64);
     }
 
@@ -322,23 +322,23 @@ impl Engine {
     /// Hands this node's histories over to other nodes. Call this repeatedly during a drain.
     /// Returns how much other nodes still have to take.
     pub fn hand_over_histories(&self) -> usize {
-        self.delivery.partitions.hand_over()
+        self.delivery.partitions().hand_over()
     }
 
     /// Like [`Engine::hand_over_histories`], for this node's copies of other nodes' connections.
     pub fn hand_over_copies(&self) -> usize {
-        self.delivery.leaving.hand_over_copies()
+        self.delivery.leaving().hand_over_copies()
     }
 
     /// Returns how many sockets a drain may close now, without overloading the nodes to which their
     /// clients reconnect. Call this repeatedly during a drain.
     pub fn room_at_successors(&self) -> usize {
-        self.delivery.successors.poll_capacity()
+        self.delivery.successors().poll_capacity()
     }
 
     /// The number of other nodes' connections for which this node is the standby.
     pub fn copies(&self) -> usize {
-        self.delivery.copies.count()
+        self.delivery.copies().count()
     }
 
     /// Number of this node's own connections that have ended and whose `$disconnect` call is not

@@ -111,20 +111,20 @@ impl ResumingClients {
 
     /// Counts a resuming client as waiting for the cluster, until the result is dropped.
     pub fn begin(&self) -> PendingResume {
-        self.delivery.absences.begin_resume()
+        self.delivery.absences().begin_resume()
     }
 
     /// Reports to the connection's owner, at whichever node, that this node has rejected the client
     /// with a temporary error. The owner then restarts the reconnect timeout, so that the client
     /// has time to try again. Call this only if the client has proved its right to the connection.
     pub fn on_rejected(&self, id: ConnectionId) {
-        self.delivery.absences.on_rejected(id);
+        self.delivery.absences().on_rejected(id);
     }
 
     /// Returns the time from which the client's reconnect timeout counts: when the client left, or
     /// else the last later moment at which the cluster may have kept it from resuming.
     pub fn absence_counts_from(&self, handle: &ConnectionHandle) -> Option<Instant> {
-        self.consensus.lease().last_paused_at().max(self.delivery.absences.counts_from(handle))
+        self.consensus.lease().last_paused_at().max(self.delivery.absences().counts_from(handle))
     }
 
     /// Returns the Close frame for a client that has missed it: a backend has closed the connection
@@ -133,14 +133,15 @@ impl ResumingClients {
     /// Returns `None` if there is no such close. Fails if this node cannot tell yet, because it has
     /// no run, or is still fetching the cluster's recent closes.
     pub fn final_close(&self, token: &str) -> Result<Option<FinalClose>, StillFetching> {
-        self.delivery.closes.get(token)
+        self.delivery.closes().get(token)
     }
 
     /// Takes a connection over for a resuming client, if this node has a copy and the client may
     /// have it.
     pub async fn take_over(&self, id: ConnectionId, token: &str) {
-        if self.delivery.copies.get(id).is_some_and(|copy| self.may_return(&copy, token)) {
-            await_callback(|then| self.delivery.copies.take_over(id, then)).await;
+        if self.delivery.copies().get(id).is_some_and(|copy| self.may_return(&copy, token)) {
+            tracing::debug!(connection = %id, "a resuming client asks for a takeover");
+            await_callback(|then| self.delivery.copies().take_over(id, then)).await;
         }
     }
 
@@ -150,10 +151,10 @@ impl ResumingClients {
     /// replica names another owner. Otherwise it waits until the replica is current, and looks
     /// again.
     pub async fn find(&self, id: ConnectionId, scope: &Scope, trusts_replica: bool) -> Whereabouts {
-        if self.delivery.copies.is_arriving(id) {
+        if self.delivery.copies().is_arriving(id) {
             // This node is about to take the connection over. Do that now, ahead of the connections
             // whose clients are still away.
-            let taken_over = await_callback(|then| self.delivery.copies.take_over(id, then));
+            let taken_over = await_callback(|then| self.delivery.copies().take_over(id, then));
             if tokio::time::timeout(RELAY_TIMEOUT, taken_over).await.is_err() {
                 return Whereabouts::Unknown;
             }
@@ -174,7 +175,7 @@ impl ResumingClients {
     /// Finds a connection without waiting. Returns `None` if this node's replica does not know it,
     /// which may only mean that the replica is behind.
     fn find_now(&self, id: ConnectionId, scope: &Scope) -> Option<Whereabouts> {
-        Some(match self.delivery.posts.find(id, scope) {
+        Some(match self.delivery.posts().find(id, scope) {
             Location::Here(handle) if !handle.has_moved() => Whereabouts::Here(handle),
             Location::At { owner, standby } => Whereabouts::At { owner, standby },
             // `Moving` means that this node is taking the connection over, or had it in an earlier
@@ -222,7 +223,7 @@ impl ResumingClients {
     /// alive. That function returns true if the run has shown a sign since `listen_to` was called,
     /// has not become silent again, and is still in the cluster. Even a busy run shows such signs.
     pub fn listen_to(&self, run: NodeRun) -> impl Fn() -> bool + use<> {
-        self.delivery.monitor.watch_for_sign_of_life(run)
+        self.delivery.monitor().watch_for_sign_of_life(run)
     }
 
     /// Returns the extra time that a response of the run may spend on a slow link.

@@ -45,7 +45,7 @@ impl Router {
         responder: Responder,
     ) {
         match self.cells.remote(request.connection) {
-            None => self.delivery.posts.send(request, scope, deadline, responder),
+            None => self.delivery.posts().send(request, scope, deadline, responder),
             Some(remote) => {
                 remote.send(request.command, scope, deadline, |outcome, _| responder(outcome));
             }
@@ -57,7 +57,7 @@ impl Router {
         if let Some(remote) = self.cells.remote(id) {
             return Some(PostDestination::Cell(remote.cell()));
         }
-        match self.delivery.posts.find(id, scope) {
+        match self.delivery.posts().find(id, scope) {
             Location::Here(_) => None,
             Location::At { owner, .. } | Location::Moving { owner, .. } => {
                 Some(PostDestination::Node(owner.node))

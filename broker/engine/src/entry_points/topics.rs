@@ -156,12 +156,12 @@ impl Topics {
     }
 
     pub fn has_history(&self, topic: &Topic) -> bool {
-        self.delivery.rules.rule_for(topic).is_some()
+        self.delivery.rules().rule_for(topic).is_some()
     }
 
     /// Whether a stage has a history that only other nodes define, as during a rollout.
     pub fn has_foreign_history(&self, api: &str, stage: &str) -> bool {
-        self.delivery.rules.has_foreign_in(api, stage)
+        self.delivery.rules().has_foreign_in(api, stage)
     }
 
     /// Makes these stages the current ones, and lets the other nodes know which of their topics
@@ -176,7 +176,9 @@ impl Topics {
         });
 
         // Forget the rules of other cells (linked clusters) for stages that no longer span cells.
-        self.delivery.rules.retain_cell_rules(|topic| stages.spans_cells(&topic.api, &topic.stage));
+        self.delivery
+            .rules()
+            .retain_cell_rules(|topic| stages.spans_cells(&topic.api, &topic.stage));
         // This node may lack a stage's file, or be unable to compile its deployment. The stage's
         // rules are then missing from `rules`, but must not count as removed.
         let is_unserved = |Topic { api, stage, .. }: &Topic| {
@@ -185,11 +187,11 @@ impl Topics {
         // `set_local` stores the stages under the same lock under which it updates the rules of
         // other nodes. Otherwise a rule that this node drops, but other nodes keep, would briefly
         // not be in force.
-        self.delivery.rules.set_local(rules, is_unserved, || self.stages.store(stages.clone()));
+        self.delivery.rules().set_local(rules, is_unserved, || self.stages.store(stages.clone()));
     }
 
     pub fn is_history_behind(&self, topic: &Topic) -> bool {
-        self.delivery.history.is_behind(topic)
+        self.delivery.history().is_behind(topic)
     }
 
     /// Succeeds if this node is sure that `name` does not exist. `name` is `API/STAGE`, or the name
@@ -256,7 +258,7 @@ impl Topics {
         deadline: Instant,
     ) -> Result<Page, DeliverError> {
         let wanted = WantedPage { avoids_gaps: true, ..wanted };
-        let read = |then| self.delivery.history.read(topic, wanted, messages_max, deadline, then);
+        let read = |then| self.delivery.history().read(topic, wanted, messages_max, deadline, then);
         await_outcome_until(deadline, await_callback(read)).await
     }
 
@@ -284,21 +286,21 @@ impl Topics {
         deadline: Instant,
     ) -> Result<Reached, DeliverError> {
         let deleted =
-            await_callback(|then| self.delivery.history.delete(topic, key, deadline, then));
+            await_callback(|then| self.delivery.history().delete(topic, key, deadline, then));
         await_outcome_until(deadline, deleted).await
     }
 
     /// Makes sure that no other attempt of the change with this idempotency key has an effect.
     pub async fn finish_change(&self, api: &str, key: u64, deadline: Instant) -> Outcome {
         let finished =
-            await_callback(|then| self.delivery.finished.finish_change(api, key, deadline, then));
+            await_callback(|then| self.delivery.finished().finish_change(api, key, deadline, then));
         await_outcome_until(deadline, finished).await
     }
 
     /// Makes sure that no other attempt of the publish with this idempotency key has an effect.
     pub async fn finish_publish(&self, topic: &Topic, key: u64, deadline: Instant) -> Outcome {
         let finished = await_callback(|then| {
-            self.delivery.finished.finish_publish(topic, key, deadline, then);
+            self.delivery.finished().finish_publish(topic, key, deadline, then);
         });
         await_outcome_until(deadline, finished).await
     }

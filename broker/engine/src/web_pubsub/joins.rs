@@ -141,7 +141,7 @@ impl Joins {
         let was_member = handle.read(|session| session.profile.groups().contains(&group));
 
         let guard = in_flight.clone();
-        let commands = &self.delivery.commands;
+        let commands = self.delivery.commands();
         let listing_stage = stage.cloned();
         join.perform(commands, &handle, consent, move |joined: Result<(), JoinError>| {
             if let (Err(JoinError::Failed(error)), Some(stage)) = (&joined, &listing_stage)
@@ -222,7 +222,7 @@ impl Joins {
         then: impl Then<Result<bool, DeliverError>>,
     ) {
         let had_role = handle.read(|session| session.profile.presence_role(group).is_some());
-        client_joins::leave(&self.delivery.commands, handle, group, then);
+        client_joins::leave(self.delivery.commands(), handle, group, then);
         if had_role && handle.read(|session| session.profile.groups().contains(group)) {
             // The client stays with the group's default presence role, which may get the list of
             // online users.

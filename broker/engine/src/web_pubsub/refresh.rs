@@ -87,7 +87,7 @@ async fn replace(
     let token = TokenAge::new(issued_at_s, epoch_ms() / 1000);
     let allowed = handle.read(|session| {
         let client = ClientIdentity { token, ..session.profile.identity(&handle.info) };
-        delivery.bans.authorize(&client).map_err(|cause| (cause, describe_ban(cause, &client)))
+        delivery.bans().authorize(&client).map_err(|cause| (cause, describe_ban(cause, &client)))
     });
     if let Err((cause, details)) = allowed {
         report(FailureReason::Banned, &details);

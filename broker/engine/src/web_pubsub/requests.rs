@@ -277,7 +277,7 @@ impl HubRequests {
         let handle = in_flight.handle.clone();
         let changed = match request {
             StateRequest::Set(texts) => {
-                let set = self.delivery.members.set_state(&handle, epoch_ms(), group, texts);
+                let set = self.delivery.members().set_state(&handle, epoch_ms(), group, texts);
                 set.map_err(|error| match error {
                     GroupStateError::NotMember => AckError::Forbidden,
                     GroupStateError::TooLong => AckError::InternalServerError,

@@ -22,7 +22,7 @@ fn a_join_takes_effect_at_once_and_is_answered_after_its_commit() {
         &ConnectionChange::join(vec!["hall".into()]),
         then,
     );
-    assert_eq!((node.members.list(&group("hall")).count(), results.take()), (1, vec![]));
+    assert_eq!((node.members().list(&group("hall")).count(), results.take()), (1, vec![]));
     node.host.pass_ms(0);
     assert_eq!(results.take(), [Ok(())]);
 }
@@ -34,7 +34,7 @@ fn a_connection_that_has_ended_joins_nothing() {
     let then = results.map(CommandOutcome::err);
     node.local.end(&handle);
     node.commands.change(&handle, &ConnectionChange::join(vec!["hall".into()]), then);
-    assert_eq!((node.members.topic_count(), results.take()), (0, vec![Some(DeliverError::Gone)]));
+    assert_eq!((node.members().topic_count(), results.take()), (0, vec![Some(DeliverError::Gone)]));
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn the_directory_names_this_run_until_the_last_member_has_ended() {
         node.host.pass_ms(0);
         let runs =
             node.host.directory(|directory| directory.runs_with_topic(group("room").id()).count());
-        assert_eq!((runs, node.registry.len()), (left, left));
+        assert_eq!((runs, node.registry().len()), (left, left));
     }
 }
 
@@ -57,7 +57,7 @@ fn a_fan_out_waits_for_its_standby_and_skips_members_that_leave_meanwhile() {
     receive(&node, 1, None, "text", &results);
     node.host.pass_ms(2000);
     let unreached = handles.iter().find(|handle| unacknowledged(handle) == 0).unwrap();
-    node.members.leave(unreached, Audience::Group("room".into()));
+    node.members().leave(unreached, Audience::Group("room".into()));
     assert_eq!(results.take(), []);
     node.host.confirm_all();
     assert_eq!((results.take(), unacknowledged(unreached)), (vec![Ok(249)], 0));
@@ -101,11 +101,11 @@ fn a_standby_fails_only_without_progress() {
 fn a_snapshot_keeps_its_members_while_others_join_and_leave() {
     let node = node(&[HERE]);
     let handles: Vec<_> = (0..=255_u8).map(|id| open(&node, id.wrapping_mul(37), "room")).collect();
-    let before = node.members.snapshot(&group("room"));
+    let before = node.members().snapshot(&group("room"));
     for (left, handle) in (0..256).rev().zip(&handles) {
-        assert!(node.members.snapshot(&group("room")).contains(handle));
+        assert!(node.members().snapshot(&group("room")).contains(handle));
         node.local.end(handle);
-        let after = node.members.snapshot(&group("room"));
+        let after = node.members().snapshot(&group("room"));
         assert_eq!(
             (after.contains(handle), after.len(), after.into_iter().count()),
             (false, left, left)

@@ -224,7 +224,7 @@ impl Overload {
         let then = Box::new(move |total: Result<Reached, _>| {
             responses.send((sender, permit, total.expect("it succeeds"))).expect("the test waits");
         });
-        self.scenario.process(PUBLISHER).delivery.publisher.send(request, deadline, None, then);
+        self.scenario.process(PUBLISHER).delivery.publisher().send(request, deadline, None, then);
     }
 
     /// Records the outcome of a publish, and checks its order and its wait.

@@ -49,7 +49,7 @@ impl World {
         let Some(process) = processes.find(|process| process.life == life) else { return };
         let reported = self.arrivals.reported.clone();
         let position = published.position;
-        process.delivery.receipts.wait(published, self.start + self.now + WAIT, move |arrival| {
+        process.delivery.receipts().wait(published, self.start + self.now + WAIT, move |arrival| {
             if arrival == Arrival::Arrived {
                 reported.lock().extend(position);
             }

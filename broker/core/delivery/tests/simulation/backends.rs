@@ -294,7 +294,7 @@ impl World {
                     report(outcome.map(|_| Reached { accepted: 1, ..Reached::default() }));
                 });
                 let request = ConnectionRequest { connection, command };
-                process.delivery.posts.send(request, Scope::everyone(), deadline, responder);
+                process.delivery.posts().send(request, Scope::everyone(), deadline, responder);
             }
             CallTarget::Many(audience) => {
                 let topic = Topic { api: "api".into(), stage: "stage".into(), audience };
@@ -308,7 +308,7 @@ impl World {
                     request.filter =
                         Some(format!("tags/plan eq '{value}'").parse().expect("a filter"));
                 }
-                process.delivery.publisher.send(request, deadline, client_run, Box::new(report));
+                process.delivery.publisher().send(request, deadline, client_run, Box::new(report));
             }
         }
     }

@@ -70,7 +70,7 @@ impl CalmCluster {
             options: ConnectOptions::default(),
             attachment: (),
         };
-        let joining = process.delivery.commands.open(connection, []);
+        let joining = process.delivery.commands().open(connection, []);
         let handle = joining.handle.clone();
         let (respond, joined) = mpsc::channel();
         let grant = ConnectGrant { groups: vec![group.into()], ..ConnectGrant::default() };
@@ -88,7 +88,7 @@ impl CalmCluster {
         let then = Box::new(move |total| respond.send(total).expect("the test waits"));
         let process = self.process(PUBLISHER);
         let before = process.state.lock().barriers.len();
-        process.delivery.publisher.send(request, deadline, None, then);
+        process.delivery.publisher().send(request, deadline, None, then);
         let after = process.state.lock().barriers.len();
         self.barriers += after - before;
         self.wait_for(&total).expect("the publish succeeds").accepted

@@ -53,7 +53,7 @@ impl World {
         let mut asked =
             chase.asked.iter().flat_map(|run| &self.machines[run.node.0 as usize].process);
         let has_passed =
-            is_away && asked.all(|process| process.delivery.registry.get(chase.id).is_none());
+            is_away && asked.all(|process| process.delivery.registry().get(chase.id).is_none());
         // Before the owner names another standby, it waits for all requests that are on their way
         // to it.
         let is_awaited = handle.as_ref().is_some_and(|handle| {
@@ -152,7 +152,7 @@ impl World {
         let owner = self.truth.entry(chase.id).map(|entry| entry.owner);
         let former = chase.asked.iter().filter(|run| Some(**run) != owner);
         let processes = former.flat_map(|run| &self.machines[run.node.0 as usize].process);
-        for handle in processes.filter_map(|process| process.delivery.registry.get(chase.id)) {
+        for handle in processes.filter_map(|process| process.delivery.registry().get(chase.id)) {
             send_record(&handle);
         }
     }
@@ -169,7 +169,7 @@ impl World {
         let standby = handle.read(Session::standby);
         let process = standby.and_then(|run| self.machines[run.node.0 as usize].process.as_ref());
         if let Some(process) = process {
-            process.delivery.copies.take_over(id, Box::new(|_| ()));
+            process.delivery.copies().take_over(id, Box::new(|_| ()));
         }
     }
 }

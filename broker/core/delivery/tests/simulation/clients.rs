@@ -373,7 +373,7 @@ impl World {
     fn reconnect(&mut self, id: ConnectionId) {
         let index = self.chance.below(self.machines.len() as u64) as usize;
         let Some(process) = &self.machines[index].process else { return };
-        let (owner, standby) = match process.delivery.posts.find(id, &Scope::everyone()) {
+        let (owner, standby) = match process.delivery.posts().find(id, &Scope::everyone()) {
             Location::Here(_) => (index, None),
             Location::At { owner, standby } | Location::Moving { owner, standby } => {
                 (owner.node.0 as usize, standby.map(|standby| standby.node.0 as usize))
@@ -394,7 +394,7 @@ impl World {
         } else if let Some(standby) = standby.filter(|standby| reaches(self, *standby))
             && let Some(process) = &self.machines[standby].process
         {
-            process.delivery.copies.take_over(id, Box::new(|_| ()));
+            process.delivery.copies().take_over(id, Box::new(|_| ()));
         }
         self.perform_effects(owner, effects);
     }

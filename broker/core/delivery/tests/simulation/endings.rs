@@ -146,7 +146,7 @@ fn a_node_that_lacks_a_history_publishes_to_it_from_its_first_moment() {
         let outcomes = outcomes.clone();
         let report = move |total: Result<Reached, _>| outcomes.lock().extend(total);
         let deadline = world.start + world.now + TIMEOUT;
-        process.delivery.publisher.send(request, deadline, None, Box::new(report));
+        process.delivery.publisher().send(request, deadline, None, Box::new(report));
     }
     let outcomes = outcomes.lock();
     assert!(!outcomes.is_empty());
@@ -321,13 +321,13 @@ impl World {
         let report = move |total| *outcome.lock() = Some(total);
         if let Some(audience) = audience {
             let request = AudienceRequest::new(Topic { audience, ..topic_of("") }, command);
-            process.delivery.publisher.send(request, deadline, None, Box::new(report));
+            process.delivery.publisher().send(request, deadline, None, Box::new(report));
             return;
         }
         let request = ConnectionRequest { connection: order.client, command };
         let report =
             Box::new(move |outcome: CommandOutcome| report(outcome.map(|_| Reached::default())));
-        process.delivery.posts.send(request, Scope::everyone(), deadline, report);
+        process.delivery.posts().send(request, Scope::everyone(), deadline, report);
     }
 
     /// Checks a message or a notice that a client has got. Returns false if it is not about an
@@ -362,7 +362,7 @@ impl World {
     fn assert_notified_on_reconnect(&mut self, number: usize) {
         let order = &self.orders[number];
         for process in self.machines.iter().flat_map(|machine| &machine.process) {
-            let Ok(Some(close)) = process.delivery.closes.get(&token_of(order.client)) else {
+            let Ok(Some(close)) = process.delivery.closes().get(&token_of(order.client)) else {
                 continue;
             };
             if order.is_unpaid(close.frame.code) {

@@ -90,8 +90,8 @@ impl World {
         // End the connections, because their handles keep the node's memory. Drop the outcomes that
         // this causes.
         let outcome_count = self.outcomes.lock().len();
-        for handle in process.delivery.registry.iter() {
-            process.delivery.local.end(&handle);
+        for handle in process.delivery.registry().iter() {
+            process.delivery.local().end(&handle);
         }
         self.outcomes.lock().truncate(outcome_count);
         for id in lost {
@@ -122,7 +122,7 @@ impl World {
         );
         let has_orders = !self.has_differing_settings || index != endings::LACKING;
         process.state.lock().has_orders = has_orders;
-        process.delivery.rules.set_local(endings::shared_rules(has_orders), |_| false, || ());
+        process.delivery.rules().set_local(endings::shared_rules(has_orders), |_| false, || ());
         self.machines[index].process = Some(process);
     }
 

@@ -91,7 +91,7 @@ impl World {
             Command::Change(ConnectionChange::Close(CloseFrame { code: 1000, reason: "".into() }));
         let request = ConnectionRequest { connection: id, command };
         let deadline = self.start + self.now + Duration::from_secs(1);
-        process.delivery.posts.send(request, Scope::everyone(), deadline, Box::new(drop));
+        process.delivery.posts().send(request, Scope::everyone(), deadline, Box::new(drop));
     }
 
     fn has_task(&self, id: ConnectionId) -> bool {

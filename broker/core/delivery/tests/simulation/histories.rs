@@ -312,7 +312,7 @@ impl World {
                     ..Post::new(Message::text(text))
                 };
                 let request = AudienceRequest::new(topic, Command::Post(post.into()));
-                process.delivery.publisher.send(
+                process.delivery.publisher().send(
                     request,
                     deadline,
                     None,
@@ -325,7 +325,7 @@ impl World {
                     replay.clone(),
                 ));
                 let request = ConnectionRequest { connection: *id, command };
-                process.delivery.posts.send(
+                process.delivery.posts().send(
                     request,
                     Scope::everyone(),
                     deadline,
@@ -386,7 +386,7 @@ impl World {
         let slot = page.clone();
         let deadline = self.start + self.now + TIMEOUT * 2;
         delivery
-            .history
+            .history()
             .read(topic.clone(), start, u32::MAX, deadline, move |page| *slot.lock() = Some(page));
         while page.lock().is_none() {
             self.step();

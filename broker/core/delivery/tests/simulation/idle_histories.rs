@@ -28,7 +28,7 @@ fn an_empty_history_is_dropped_ten_minutes_after_its_last_member_has_left() {
     let member = world.join();
     let epoch = world.epoch();
     world.pass(590);
-    world.delivery().local.end(&member);
+    world.delivery().local().end(&member);
     world.pass(595);
     assert_eq!(world.epoch(), epoch);
     // That read was its last use.
@@ -55,7 +55,7 @@ impl World {
         let options = ConnectOptions::default();
         let connection =
             NewConnection { info, owner: run, group_client: None, options, attachment: () };
-        let joining = self.delivery().commands.open(connection, []);
+        let joining = self.delivery().commands().open(connection, []);
         let grant = ConnectGrant { groups: vec!["long".into()], ..ConnectGrant::default() };
         let handle = joining.handle.clone();
         joining.finish(grant, |joined| assert_eq!(joined, Ok(())));
@@ -67,9 +67,15 @@ impl World {
         let epoch = Arc::new(Mutex::new(None));
         let deadline = self.start + self.now * 2;
         let slot = epoch.clone();
-        self.delivery().history.read(topic_of("long"), Start::Last(0), 1, deadline, move |page| {
-            *slot.lock() = page.ok().map(|page| page.from.epoch);
-        });
+        self.delivery().history().read(
+            topic_of("long"),
+            Start::Last(0),
+            1,
+            deadline,
+            move |page| {
+                *slot.lock() = page.ok().map(|page| page.from.epoch);
+            },
+        );
         self.pass(3);
         epoch.lock().expect("a page")
     }

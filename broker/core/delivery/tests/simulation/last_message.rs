@@ -38,7 +38,7 @@ impl World {
 
         let post = Command::Post(Post::new(Message::text(MESSAGE.to_string())).into());
         let deadline = self.start + self.now + Duration::from_secs(1);
-        process.delivery.publisher.send(
+        process.delivery.publisher().send(
             AudienceRequest::new(topic, post),
             deadline,
             None,

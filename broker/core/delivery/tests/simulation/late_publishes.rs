@@ -142,12 +142,12 @@ impl World {
                 let request =
                     ConnectionRequest { connection: member, command: Command::Change(change) };
                 let then = Box::new(move |outcome: Result<_, _>| report(outcome.is_ok()));
-                delivery.posts.send(request, Scope::everyone(), deadline, then);
+                delivery.posts().send(request, Scope::everyone(), deadline, then);
             }
             StoryStep::Fence => {
                 let key = key.for_topic(topic.id().0);
                 delivery
-                    .finished
+                    .finished()
                     .finish_publish(&topic, key, deadline, move |outcome| report(outcome.is_ok()));
             }
             StoryStep::Publish | StoryStep::Repeat | StoryStep::Further => {
@@ -162,7 +162,7 @@ impl World {
                 let then = move |total: BroadcastOutcome| {
                     report(total.is_ok_and(|reached| reached.has_no_hidden_loss()));
                 };
-                delivery.publisher.send(request, deadline, None, Box::new(then));
+                delivery.publisher().send(request, deadline, None, Box::new(then));
             }
         }
         self.late_publishes.current = Some(story);

@@ -28,7 +28,7 @@ impl World {
     /// Breaks or repairs a link at random, and finds out whether datagrams get around it.
     pub(crate) fn turn_links(&mut self) {
         if self.now.subsec_millis() == 0 {
-            for process in self.processes().filter(|process| process.delivery.budget.is_full()) {
+            for process in self.processes().filter(|process| process.delivery.budget().is_full()) {
                 self.trace(format_args!("node {} has no room for copies", process.node));
             }
         }
@@ -106,11 +106,11 @@ impl World {
             let node = process.node;
             let unprotected = process.state.lock().unprotected;
             let mut others = self.processes().filter(|other| other.node != node);
-            let has_capacity = others.any(|other| !other.delivery.budget.is_full());
+            let has_capacity = others.any(|other| !other.delivery.budget().is_full());
             // The gauge is as old as the last review, so also look at the connections.
             let lacks_standby = process
                 .delivery
-                .registry
+                .registry()
                 .iter()
                 .any(|handle| handle.read(|session| session.lacks_wanted_standby()));
             if unprotected > 0 && lacks_standby && has_capacity {

@@ -212,7 +212,7 @@ impl World {
                 let report = membership.begin(MembershipStep::Join { is_cancelled }, until);
                 let request = ClientJoin { group: GROUP.into(), replay: Replay::default() };
                 request.perform(
-                    &delivery.commands,
+                    delivery.commands(),
                     &handle,
                     Some(Consent { join, role: None, may_send: false }),
                     |joined| report(joined.is_ok()),
@@ -226,7 +226,7 @@ impl World {
             }
             (4, _) => {
                 let report = membership.begin(MembershipStep::Leave, until);
-                client_joins::leave(&delivery.commands, &handle, &GROUP.into(), |left| {
+                client_joins::leave(delivery.commands(), &handle, &GROUP.into(), |left| {
                     report(left.is_ok());
                 });
             }
@@ -250,7 +250,7 @@ impl World {
                     .filter(|(_, notified)| notified.contains(&owner.owner))
                 {
                     self.coverage.count(Happened::LateAttempt);
-                    delivery.posts.send(
+                    delivery.posts().send(
                         change(id, *key, adds),
                         Scope::everyone(),
                         self.start + until,
@@ -282,14 +282,14 @@ impl World {
         };
         membership.notified =
             process.state.lock().replica.current_runs().map(|(run, _)| run).collect();
-        let finished = process.delivery.finished.clone();
+        let finished = process.delivery.finished().clone();
         let finish = move |changed: CommandOutcome| match changed {
             Ok(_) => {
                 finished.finish_change("api", key, deadline, |outcome| report(outcome.is_ok()));
             }
             Err(_) => report(false),
         };
-        process.delivery.posts.send(
+        process.delivery.posts().send(
             change(id, key, adds),
             Scope::everyone(),
             deadline,

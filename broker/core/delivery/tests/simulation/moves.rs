@@ -200,7 +200,7 @@ impl MoveScene {
     /// response from the owner.
     fn take_over_at(&self, index: usize) {
         let process = self.world.machines[index].process.as_ref().expect("it runs");
-        process.delivery.copies.take_over(self.id, Box::new(drop));
+        process.delivery.copies().take_over(self.id, Box::new(drop));
     }
 
     fn move_to_standby(&mut self, is_planned: bool) {

@@ -205,7 +205,7 @@ impl SimulatedProcess {
             find_protocol: posthorn_session::encodings::named,
         };
         let delivery =
-            Delivery::new(host.clone(), Budget::new(BUDGET, ByteCounter::default()), settings);
+            Delivery::new(host.clone(), &Budget::new(BUDGET, ByteCounter::default()), settings);
         SimulatedProcess {
             node,
             disk,
@@ -280,7 +280,7 @@ impl SimulatedProcess {
 
         let ids = update.opened.into_iter().map(|(id, _)| id);
         self.delivery
-            .interest
+            .interest()
             .leases
             .announce(run, committed, move |()| registered.lock().extend(ids));
     }
@@ -443,9 +443,9 @@ impl SimulatedProcess {
         self.standing = None;
         self.update_host(boot, now);
         for task in mem::take(&mut self.connections).into_values() {
-            self.delivery.local.end(&task.handle);
+            self.delivery.local().end(&task.handle);
         }
-        for handle in self.delivery.registry.iter() {
+        for handle in self.delivery.registry().iter() {
             _ = handle.close(CloseCause::Fenced);
         }
         self.held.lock().clear();
@@ -466,9 +466,9 @@ impl SimulatedProcess {
     ) {
         let mut left = self.left();
         if self.shutdown.is_some() {
-            left.unsettled += self.delivery.partitions.hand_over();
-            left.moving = self.delivery.leaving.hand_over_copies();
-            left.capacity = self.delivery.successors.poll_capacity();
+            left.unsettled += self.delivery.partitions().hand_over();
+            left.moving = self.delivery.leaving().hand_over_copies();
+            left.capacity = self.delivery.successors().poll_capacity();
         }
         let Some(leave) = &mut self.shutdown else { return };
 
@@ -539,7 +539,7 @@ impl SimulatedProcess {
         for id in to_close {
             if let Some(task) = self.connections.get(&id) {
                 self.delivery
-                    .standbys
+                    .standbys()
                     .drain(task.handle.clone(), CloseCause::Drained(close_frame.clone()));
             }
         }
@@ -599,7 +599,7 @@ impl SimulatedProcess {
         for (id, entry) in replica.orphans() {
             if placement::successor(replica, id, entry.owner) == Some(run)
                 // As the standby, this run may continue the connection instead.
-                && !(replica.holder(entry) == Some(run) && self.delivery.copies.continues(id))
+                && !(replica.holder(entry) == Some(run) && self.delivery.copies().continues(id))
                 && self.settling.insert(id)
             {
                 out.push(ProcessEffect::Settle(id));

@@ -97,7 +97,7 @@ impl World {
         for process in self.processes() {
             let protected = ("protected", process.state.lock().protected as usize);
             let counters = process.delivery.counters().into_iter().chain([protected]);
-            let counters = counters.chain(process.delivery.watches.counters());
+            let counters = counters.chain(process.delivery.watches().counters());
             let counters = counters.filter(|(_, count)| *count != 0);
             leftovers.extend(
                 counters.map(|(name, count)| format!("{count} {name} at {}", process.node)),

@@ -160,7 +160,7 @@ impl World {
     /// Advances one swap, and may stall one of its two processes. Returns `None` once the relay has
     /// ended.
     fn turn_relay(&mut self, id: ConnectionId, relay: &mut RelayedClient) -> Option<()> {
-        let swaps = self.process(relay.owner.0, relay.owner.1)?.delivery.swaps.clone();
+        let swaps = self.process(relay.owner.0, relay.owner.1)?.delivery.swaps().clone();
         if !relay.is_swapping() {
             relay.handle.read(Session::relay)?;
             self.clients.get(&id).filter(|client| client.at == Some(relay.owner))?;
@@ -255,7 +255,7 @@ impl World {
             .living()
             .find(|handle| handle.info.connection == id && handle.read(Session::is_protected))?;
         let nodes = [handle.owner, handle.read(Session::standby)?].map(|run| run.node.0 as usize);
-        self.machines[nodes[1]].process.as_ref()?.delivery.copies.get(id).map(|_| nodes)
+        self.machines[nodes[1]].process.as_ref()?.delivery.copies().get(id).map(|_| nodes)
     }
 
     /// Steps once, and often begins a post or a publish to a client. Returns true while the client

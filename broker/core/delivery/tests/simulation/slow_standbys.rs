@@ -40,7 +40,7 @@ impl World {
     /// Call it when all faults are over.
     pub(crate) fn assert_slow_standbys_stay(&mut self) {
         let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
-        let mut handles = processes.flat_map(|process| process.delivery.registry.iter());
+        let mut handles = processes.flat_map(|process| process.delivery.registry().iter());
         let is_quiet = |session: &Session<_>| session.is_protected() && !session.is_suspended();
         let Some(handle) = handles.find(|handle| self.is_gentle && handle.read(is_quiet)) else {
             return;

@@ -179,7 +179,7 @@ impl SimulatedProcess {
         let connection =
             NewConnection { info, owner: run, group_client: client, options, attachment: () };
 
-        let joining = self.delivery.commands.open(connection, groups);
+        let joining = self.delivery.commands().open(connection, groups);
         let task = SimulatedTask::new(machine, joining.handle.clone(), false);
         self.connections.insert(id, SimulatedTask { joining: Some((joining, grant)), ..task });
         self.perform_actions(id)
@@ -197,7 +197,7 @@ impl SimulatedProcess {
         }
         if let Some((joining, grant)) = task.joining.take() {
             let outcome = task.verdict.clone();
-            let bans = self.delivery.bans.clone();
+            let bans = self.delivery.bans().clone();
             let handle = task.handle.clone();
             let known = bans.stamps(&handle.info, grant.user.as_deref().or(handle.info.user_id()));
             joining.finish(grant, move |joined| {
@@ -244,7 +244,7 @@ impl SimulatedProcess {
             session.suspend(now, out);
             session.resume(now);
         });
-        self.delivery.bans.on_arrived(&task.handle);
+        self.delivery.bans().on_arrived(&task.handle);
         task.is_suspended = false;
         task.is_stalled = false;
         task.planned_at = None;
@@ -261,7 +261,7 @@ impl SimulatedProcess {
         for handle in taken_over {
             let id = handle.info.connection;
             let machine = Connection::taken_over(now, limits(), None);
-            self.delivery.bans.on_arrived(&handle);
+            self.delivery.bans().on_arrived(&handle);
             self.protect_if_wanted(&handle);
             self.connections.insert(id, SimulatedTask::new(machine, handle, true));
             out.push(ProcessEffect::Happened(Happened::TakenOver));
@@ -294,7 +294,7 @@ impl SimulatedProcess {
                 let result = Arc::<Mutex<_>>::default();
                 let slot = result.clone();
                 self.delivery
-                    .standbys
+                    .standbys()
                     .hand_over(&task.handle, Box::new(move |moved| *slot.lock() = Some(moved)));
                 result
             });
@@ -344,7 +344,7 @@ impl SimulatedProcess {
 
     fn protect_if_wanted(&self, handle: &Arc<Handle>) {
         if ClientKind::from_id(handle.info.connection) == ClientKind::TwoCopies {
-            self.delivery.standbys.keep_standby(handle);
+            self.delivery.standbys().keep_standby(handle);
         }
     }
 
@@ -379,7 +379,7 @@ impl SimulatedProcess {
                 Action::CallConnect => self.held.lock().push(ProcessEffect::CallConnect(id)),
                 Action::Upgrade => {
                     task.upgraded = true;
-                    self.delivery.members.show(&handle);
+                    self.delivery.members().show(&handle);
                     self.protect_if_wanted(&handle);
                     effects.push(ProcessEffect::Opened(id));
                 }
@@ -411,7 +411,7 @@ impl SimulatedProcess {
                 }
                 Action::Drop => {
                     self.connections.remove(&id);
-                    self.delivery.local.end(&handle);
+                    self.delivery.local().end(&handle);
                 }
                 Action::EndOutput => handle.with(|session, out| session.end_output(now, out)),
                 Action::Reject { .. } | Action::Discard(_) | Action::Ping | Action::Forget => (),
@@ -428,7 +428,7 @@ impl SimulatedProcess {
         let host = self.host.clone();
         let held = self.held.clone();
         let ending = self.ending.clone();
-        self.delivery.local.end(handle);
+        self.delivery.local().end(handle);
 
         let retired = handle.clone();
         let on_ended = move |ended: CommandOutcome| {

@@ -148,7 +148,7 @@ impl World {
         reader.join = ValueAttempt { until: self.now + TIMEOUT, ..ValueAttempt::default() };
         let outcome = reader.join.outcome.clone();
         let command = Command::Change(ConnectionChange::join(vec![GROUP.into()]));
-        process.delivery.posts.send(
+        process.delivery.posts().send(
             ConnectionRequest { connection: id, command },
             Scope::everyone(),
             self.start + self.now + TIMEOUT,
@@ -227,7 +227,7 @@ impl World {
         let idempotency_key = Some(IdempotencyKey::new("values", &number.to_string()));
         let post = Post { idempotency_key, ..Post::from(PostBody::Typed(content)) };
         let outcome = attempt.outcome.clone();
-        process.delivery.publisher.send(
+        process.delivery.publisher().send(
             AudienceRequest::new(topic_of(GROUP), Command::Post(post.into())),
             self.start + self.now + TIMEOUT,
             None,

@@ -106,7 +106,7 @@ impl World {
         let process = self.machines[index].process.as_ref()?;
         let watch = Arc::<Mutex<_>>::default();
         let slot = watch.clone();
-        process.delivery.watches.begin(topic, || (), move |begun| *slot.lock() = Some(begun));
+        process.delivery.watches().begin(topic, || (), move |begun| *slot.lock() = Some(begun));
         let run = process.run();
         let earlier = self.members_of(&audience);
         Some(WatchReader { audience, watch, began_at: self.now, run, earlier, members: None })

@@ -318,7 +318,7 @@ impl World {
     }
 
     fn close_all(&mut self) {
-        for handle in self.processes().flat_map(|process| process.delivery.registry.iter()) {
+        for handle in self.processes().flat_map(|process| process.delivery.registry().iter()) {
             _ = handle.close(CloseCause::Expired);
         }
     }

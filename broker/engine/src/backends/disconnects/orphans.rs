@@ -100,7 +100,7 @@ impl DisconnectRetrier {
             let Some((context, is_standby)) = read_own_orphan(id) else { continue };
             // A standby that has its copy takes the connection over, and then no call is needed. A
             // later scan checks whether that has happened.
-            if orphans.len() >= capacity || (is_standby && self.delivery.copies.continues(id)) {
+            if orphans.len() >= capacity || (is_standby && self.delivery.copies().continues(id)) {
                 is_complete = false;
                 continue;
             }
@@ -111,7 +111,7 @@ impl DisconnectRetrier {
                 continue;
             }
             // The user that `$connect` has assigned, in case the directory does not have it yet.
-            let user = self.delivery.interest.early_joins.user(id);
+            let user = self.delivery.interest().early_joins.user(id);
             orphans.push(PendingDisconnect::for_orphan(id, context, user.as_deref(), run));
         }
         if !orphans.is_empty() {

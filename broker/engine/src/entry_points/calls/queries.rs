@@ -50,7 +50,7 @@ impl Calls {
             (CommandResult::Found { info, details }, _) => {
                 // The connection belongs to this node. Its entry has not reached the local replica
                 // yet.
-                let handle = self.router.delivery.registry.get(id).ok_or(DeliverError::Gone)?;
+                let handle = self.router.delivery.registry().get(id).ok_or(DeliverError::Gone)?;
                 Ok(FoundConnection { info, details, owner: handle.owner })
             }
             (CommandResult::Done | CommandResult::Repeated | CommandResult::LacksPermission, _) => {
@@ -61,13 +61,13 @@ impl Calls {
 
     /// Whether this node knows the connection, and the scope does not cover it.
     pub fn is_outside(&self, id: ConnectionId, scope: &Scope) -> bool {
-        matches!(self.router.delivery.posts.find(id, scope), Location::Foreign)
+        matches!(self.router.delivery.posts().find(id, scope), Location::Foreign)
     }
 
     /// Whether a connection of this cell is open, as far as this node knows. A connection of
     /// another node seems open until its `$disconnect` has been handled.
     pub fn is_open(&self, id: ConnectionId) -> bool {
-        match self.router.delivery.posts.find(id, &Scope::everyone()) {
+        match self.router.delivery.posts().find(id, &Scope::everyone()) {
             Location::Here(handle) => !handle.is_over(),
             Location::At { .. } | Location::Moving { .. } => true,
             Location::Foreign | Location::Nowhere => false,
@@ -78,7 +78,7 @@ impl Calls {
     /// It runs for each post, so it allocates nothing.
     pub fn served_stage_of(&self, id: ConnectionId) -> Option<Arc<Stage>> {
         let stages = self.stages.load();
-        if let Some(handle) = self.router.delivery.registry.get(id) {
+        if let Some(handle) = self.router.delivery.registry().get(id) {
             return stages.of(&handle.info).cloned();
         }
         self.consensus.replica().read(|directory| {
@@ -117,7 +117,7 @@ impl Calls {
     pub fn tail(&self, id: ConnectionId, with_payloads: bool) -> Result<Arc<Tail>, TailRejection> {
         let permit = self.tail_permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| TailRejection::TooMany)?;
-        let handle = self.router.delivery.registry.get(id).ok_or(TailRejection::Gone)?;
+        let handle = self.router.delivery.registry().get(id).ok_or(TailRejection::Gone)?;
         handle.attachment.tails.attach(with_payloads, permit)
     }
 }

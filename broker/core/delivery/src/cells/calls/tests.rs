@@ -46,8 +46,8 @@ fn a_cell_that_does_not_replicate_is_incompatible_until_it_does() {
 fn linked_node(rules: Option<CellRules>) -> (Arc<Delivery<TestHost>>, Arc<TestLinks>) {
     let node = node(&[HERE]);
     let links = Arc::new(TestLinks { rules: Mutex::new(rules), ..TestLinks::default() });
-    node.cells.connect(links.clone());
-    node.cells.review();
+    node.cells().connect(links.clone());
+    node.cells().review();
     node.host.pass_ms(0);
     (node, links)
 }
@@ -58,7 +58,7 @@ fn call(node: &Delivery<TestHost>, required_cells: RequiredCells) -> Result<(), 
     let request = CellRequest::Stage(deletion);
     let call = CellCall { topic, request, required_cells, deadline: node.host.deadline() };
     let results = Results::new();
-    node.cells.call(other_cell(), &call, results.map(|outcome: CellOutcome| outcome.map(drop)));
+    node.cells().call(other_cell(), &call, results.map(|outcome: CellOutcome| outcome.map(drop)));
     results.take().remove(0)
 }
 

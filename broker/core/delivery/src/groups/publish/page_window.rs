@@ -132,7 +132,7 @@ mod tests {
     fn pages_follow_joins_and_leaves() {
         let node = node(&[HERE]);
         let mut members: Vec<_> = (0..40).map(|id| open(&node, 2 * id, "room")).collect();
-        let leave = |member| node.members.leave(&member, Audience::Group("room".into()));
+        let leave = |member| node.members().leave(&member, Audience::Group("room".into()));
 
         // The first changes happen while the index is incomplete.
         let first = ask(&node, request(None));
@@ -156,7 +156,7 @@ mod tests {
         page(&node, None);
         for (ms, expected) in [(59_000, before + 1), (1000, before)] {
             node.host.pass_ms(ms);
-            node.members.drop_idle_indexes(&node.local.slices);
+            node.members().drop_idle_indexes(&node.local.slices);
             node.host.pass_ms(0);
             assert_eq!(references(), expected);
         }

@@ -33,7 +33,7 @@ fn a_run_that_the_replica_learns_of_gets_all_waiting_publishes() {
 fn a_new_process_publishes_only_once_the_others_have_named_their_histories() {
     let node = node(&[HERE, OTHER]);
     let results = Results::new();
-    node.rules.set_local(std::iter::empty(), |_| false, || ());
+    node.rules().set_local(std::iter::empty(), |_| false, || ());
     node.publisher.send(
         publish("room", ""),
         node.host.deadline(),
@@ -50,13 +50,13 @@ fn a_new_process_publishes_only_once_the_others_have_named_their_histories() {
 #[test]
 fn a_history_that_another_node_keeps_is_in_force_during_the_reload_that_drops_it() {
     let node = node(&[HERE, OTHER]);
-    let rule = node.rules.rule_for(&group(KEPT)).expect("a history");
-    node.rules.set_local([(group(KEPT), rule)].into_iter(), |_| false, || ());
-    node.rules.on_rules(OTHER, Rules { number: 1, all: node.rules.configured(|_| true) });
+    let rule = node.rules().rule_for(&group(KEPT)).expect("a history");
+    node.rules().set_local([(group(KEPT), rule)].into_iter(), |_| false, || ());
+    node.rules().on_rules(OTHER, Rules { number: 1, all: node.rules().configured(|_| true) });
     let (sender, receiver) = std::sync::mpsc::channel();
-    let rules = node.rules.clone();
+    let rules = node.rules().clone();
     let mut early = None;
-    node.rules.set_local(
+    node.rules().set_local(
         std::iter::empty(),
         |_| false,
         || {

@@ -86,7 +86,7 @@ fn a_connection_that_gets_another_user_during_the_check_does_not_count() {
     accept(&node, &tabs[0], 1);
     node.host.pass_ms(0);
     tabs[1].with(|session, _| session.profile.set_user("bob"));
-    node.members.show(&tabs[1]);
+    node.members().show(&tabs[1]);
     node.host.reply("broadcast", Ok(PeerResponse::Broadcast(Ok(Reached::default()))));
     assert!(closed(&node, &tabs).is_empty());
 }
@@ -96,7 +96,7 @@ fn a_lowered_limit_closes_the_excess_of_all_pages() {
     let node = node(&[HERE]);
     let tabs: Vec<_> = (0..=250).map(|number| begin(&node, number, "ann")).collect();
     for tab in &tabs[..250] {
-        node.members.show(tab);
+        node.members().show(tab);
     }
     accept(&node, &tabs[250], 3);
     assert_eq!(closed(&node, &tabs), Vec::from_iter(0..248));
@@ -106,7 +106,7 @@ fn a_lowered_limit_closes_the_excess_of_all_pages() {
 fn a_check_acts_without_an_unreachable_node_and_is_repeated_until_that_responds() {
     let node = node_with_ann_elsewhere();
     let tabs = [0, 1].map(|number| begin(&node, number, "ann"));
-    node.members.show(&tabs[0]);
+    node.members().show(&tabs[0]);
     accept(&node, &tabs[1], 1);
     for _ in 0..3 {
         node.host.reply("broadcast", Err(PostError::Unknown));
@@ -156,7 +156,7 @@ fn begin(node: &Delivery<TestHost>, number: u8, user: &str) -> Tab {
 
 /// Completes a handshake at a stage with this limit.
 fn accept(node: &Delivery<TestHost>, tab: &Tab, limit: u64) {
-    node.members.show(tab);
+    node.members().show(tab);
     node.user_limits.on_opened(tab, NonZeroU64::new(limit).unwrap());
 }
 

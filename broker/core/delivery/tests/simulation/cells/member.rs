@@ -50,10 +50,10 @@ impl CellClient {
         let replay = Replay { after: Vec::new(), last: Some(1000) };
         let options = ConnectOptions { encoding, replay };
         let connection = NewConnection { info, owner, group_client: None, options, attachment: () };
-        let joining = node.commands.open(connection, [group.into()]);
+        let joining = node.commands().open(connection, [group.into()]);
         let handle = joining.handle.clone();
         joining.finish(ConnectGrant::default(), |joined| assert_eq!(joined, Ok(())));
-        node.members.show(&handle);
+        node.members().show(&handle);
         CellClient { node, handle, got: Vec::new() }
     }
 
@@ -73,6 +73,6 @@ impl CellClient {
     }
 
     pub(super) fn leave(self) {
-        self.node.local.end(&self.handle);
+        self.node.local().end(&self.handle);
     }
 }

@@ -329,8 +329,8 @@ impl Fleet {
             let mut request = AudienceRequest::new(topic, Command::Post(post.into()));
             attempt.until += TIMEOUT;
             let deadline = world.start + attempt.until;
-            let on_local = node.forwarding.forward(&mut request, deadline, None, attempt.then());
-            node.publisher.send(request, deadline, None, on_local);
+            let on_local = node.forwarding().forward(&mut request, deadline, None, attempt.then());
+            node.publisher().send(request, deadline, None, on_local);
         }
         attempt
     }
@@ -374,7 +374,7 @@ impl Fleet {
         let start = readers[cell].position.map_or(Start::Last(0), Start::After);
         if let Some(node) = ready_node(world, &mut self.chance) {
             let deadline = world.start + attempt.until;
-            node.history.read(topic.clone(), start, u32::MAX, deadline, attempt.then());
+            node.history().read(topic.clone(), start, u32::MAX, deadline, attempt.then());
         }
         self.reads.push(attempt);
     }

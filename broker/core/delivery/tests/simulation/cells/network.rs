@@ -181,7 +181,7 @@ impl CellNetwork {
                     owing: self.owing.clone(),
                     sent: self.sent.clone(),
                 };
-                process.delivery.cells.connect(Arc::new(links));
+                process.delivery.cells().connect(Arc::new(links));
                 let news = self.settings(cell).news;
                 news.load(process);
             }
@@ -200,12 +200,17 @@ impl CellFlight {
         };
         let CellCall { topic, request, deadline, .. } = self.call.clone();
         match request {
-            CellRequest::Probe => then(Ok(node.cells.on_probe(|_| true))),
+            CellRequest::Probe => then(Ok(node.cells().on_probe(|_| true))),
             CellRequest::Command(request) => {
-                node.publisher.send(Arc::unwrap_or_clone(request), deadline, None, Box::new(then));
+                node.publisher().send(
+                    Arc::unwrap_or_clone(request),
+                    deadline,
+                    None,
+                    Box::new(then),
+                );
             }
             CellRequest::Stage(StageCall::Exchange { exchange, .. }) => {
-                node.history.catch_up.on_exchange(topic, exchange, deadline, then);
+                node.history().catch_up.on_exchange(topic, exchange, deadline, then);
             }
             CellRequest::Stage(other) => panic!("no backend makes this call: {other:?}"),
         }

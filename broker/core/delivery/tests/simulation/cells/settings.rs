@@ -48,8 +48,8 @@ impl NewsStage {
         let of_fleet =
             topics.filter_map(|topic| rule(&topic, || Some(self)).map(|rule| (topic, rule)));
         let rules = of_fleet.chain(shared_rules(process.state.lock().has_orders));
-        process.delivery.rules.retain_cell_rules(|topic| self.spans(topic));
-        process.delivery.rules.set_local(
+        process.delivery.rules().retain_cell_rules(|topic| self.spans(topic));
+        process.delivery.rules().set_local(
             rules,
             |_| false,
             || process.state.lock().news = Some(self),

@@ -55,8 +55,8 @@ fn a_history_that_always_has_some_rule_gets_no_gap() {
     append(&node, 1);
     set_rules(&node, &["k*", "other"]);
     set_rules(&node, &["k*"]);
-    let of_other = Rules { number: 1, all: node.rules.configured(|_| true) };
-    node.rules.on_rules(OTHER, of_other);
+    let of_other = Rules { number: 1, all: node.rules().configured(|_| true) };
+    node.rules().on_rules(OTHER, of_other);
     node.host.commit(&DirectoryCommand::Join {
         run: OTHER,
         disk: DiskId(1),
@@ -65,7 +65,7 @@ fn a_history_that_always_has_some_rule_gets_no_gap() {
     set_rules(&node, &[]);
     assert!(with(&node, |partition| partition.interruptions.is_empty()));
 
-    node.rules.on_rules(OTHER, Rules { number: 2, all: Vec::new() });
+    node.rules().on_rules(OTHER, Rules { number: 2, all: Vec::new() });
     node.host.pass_ms(0);
     assert!(!with(&node, |partition| partition.interruptions.is_empty()));
 }
@@ -76,7 +76,7 @@ fn a_stage_that_was_unserved_gets_a_gap_only_if_it_is_served_without_the_rule() 
         let node = primary();
         append(&node, 1);
         let serve = || node.host.lacks_history.store(true, Ordering::SeqCst);
-        node.rules.set_local(std::iter::empty(), |_| true, serve);
+        node.rules().set_local(std::iter::empty(), |_| true, serve);
         pass(&node, 10_000);
         set_rules(&node, served_with);
         pass(&node, 10_000);
@@ -129,7 +129,7 @@ fn primary() -> Node {
 fn set_rules(node: &Node, patterns: &[&str]) {
     let rule = HistoryRule { retention: RETENTION, replay: 0 };
     let serve = || node.host.lacks_history.store(patterns.is_empty(), Ordering::SeqCst);
-    node.rules.set_local(patterns.iter().map(|pattern| (group(pattern), rule)), |_| false, serve);
+    node.rules().set_local(patterns.iter().map(|pattern| (group(pattern), rule)), |_| false, serve);
     node.host.pass_ms(0);
 }
 
