@@ -262,10 +262,10 @@ async fn admit(
 ) -> Result<(Admitted, ConnectionInfo, ConnectOptions), (Refused, HttpResponse)> {
     let over_limit = |reason| (reason, edge.admission.limit_response(reason));
     let handshakes = &edge.engine.handshakes;
-    let is_blocked = handshakes
-        .count(address, origin.ip)
+    let is_banned = handshakes
+        .find_stage_and_count(address, origin.ip)
         .is_some_and(|stage| handshakes.bans.check_address(&stage, origin.ip).is_err());
-    if is_blocked {
+    if is_banned {
         // The client will fail its authorization. It must not use up the rate of new clients that
         // it shares with others, so only its permits are checked.
         permits.attribute_new(origin.ip).map_err(over_limit)?;

@@ -71,7 +71,7 @@ async fn accept_resuming<S>(
     S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
 {
     let ip = request.origin.ip;
-    edge.engine.handshakes.count(hub.address(&request.head), ip);
+    edge.engine.handshakes.find_stage_and_count(hub.address(&request.head), ip);
     // The limits for new clients do not apply.
     let within_limits = edge.admission.admit_exempt(&mut request.socket.permits, ip);
     let mut client = ResumingClient::new(&request.head);

@@ -5,7 +5,7 @@
 //! replicates to all nodes, and each deployed stage points at one deployment. The node that the
 //! caller has reached performs three steps:
 //!
-//! 1. It lets every *run* (a node's lifetime in the cluster) compile the document on trial.
+//! 1. It lets every run compile the document on trial.
 //! 2. It commits the document, if the API's *revision* is still the expected one. The revision
 //!    changes with each change of the API.
 //! 3. It waits until every run serves the document.

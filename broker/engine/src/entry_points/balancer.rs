@@ -141,7 +141,7 @@ impl Balancer {
         consensus.replica().read(|directory| {
             // Count a local connection only once the *directory* (the cluster's table of
             // connections) has it, because that is how the other nodes are counted. The directory
-            // counts by *run*: one lifetime of a node.
+            // counts by run.
             let run = directory.current_run(consensus.node());
             counts.local = local.min(run.map_or(0, |run| directory.connections_of(run)));
             // Displaced connections are those of nodes that have failed, are leaving, or lag

@@ -113,7 +113,11 @@ impl Handshakes {
 
     /// Counts a handshake for the operators' command `posthorn top`, whatever its outcome. Returns
     /// its stage.
-    pub fn count(&self, address: StageAddress<'_>, client: IpAddr) -> Option<Arc<Stage>> {
+    pub fn find_stage_and_count(
+        &self,
+        address: StageAddress<'_>,
+        client: IpAddr,
+    ) -> Option<Arc<Stage>> {
         let stage = self.find_stage(address)?;
         self.traffic.on_handshake(&stage.identity.api_id, &stage.identity.name, client);
         Some(stage)

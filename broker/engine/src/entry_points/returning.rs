@@ -6,9 +6,8 @@
 //! node. If the owner does not respond, its *standby* (the node with a copy) takes the connection
 //! over. The module `resume` of the edge (the listener for clients) performs these steps.
 //!
-//! Owners and standbys are identified by their *run*: a node's lifetime in the cluster, from its
-//! join until it leaves or is evicted. Each node looks them up in its *replica* of the cluster's
-//! directory of connections, which may be behind.
+//! Each node looks owners and standbys up in its *replica* of the cluster's directory of
+//! connections, which may be behind.
 //!
 //! The edge calls the methods of [`ResumingClients`] in this order:
 //!

@@ -63,8 +63,11 @@ impl KeySet {
             return Err(KeySetError::TooMany);
         }
 
-        let well_formed =
-            raw_keys.into_iter().filter_map(|JsonTree(key)| serde_json::from_value(key).ok());
+        let well_formed = raw_keys.into_iter().filter_map(|JsonTree(mut key)| {
+            // Certificates are not used, so a mistake in them must not cost the key.
+            key.as_object_mut()?.retain(|name, _| !name.starts_with("x5"));
+            serde_json::from_value(key).ok()
+        });
         let keys: Vec<_> = well_formed.filter_map(VerificationKey::from_jwk).collect();
         let skipped = count - keys.len();
         Ok(KeySet { keys, skipped, ignores_ids: false })

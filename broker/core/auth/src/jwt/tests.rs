@@ -177,6 +177,15 @@ fn jwks_may_have_padding_the_standard_alphabet_and_leading_zeros() {
 }
 
 #[test]
+fn a_jwk_with_malformed_certificates_is_still_used() {
+    let mut set: Value = serde_json::from_str(KEYS).unwrap();
+    for key in set["keys"].as_array_mut().unwrap() {
+        key["x5c"] = json!("not a list");
+    }
+    assert_eq!(KeySet::parse(set.to_string().as_bytes()), Ok(keys()));
+}
+
+#[test]
 fn a_secret_verifies_every_hmac_algorithm_and_no_other() {
     let keys = KeySet::of_secret(&[b's'; 32]).unwrap();
     let other_keys = KeySet::of_secret(&[b't'; 32]).unwrap();

@@ -7,6 +7,7 @@
 //! committed.
 //!
 //! The connection of a plain client stays at its node. Others can *move*, which [`moves`] handles.
+//! For a connection that never moves, that module only counts the forwarded requests.
 //!
 //! Invariants:
 //!
