@@ -437,7 +437,7 @@ impl<H: Host> Delivery<H> {
                 then(Verdict::Done.into());
             }
             Rpc::WaitFor(request) => {
-                progress::on_request(&self.copies, self.local.registry.clone(), &request, then);
+                progress::on_request(&self.copies, self.local.clone(), &request, then);
             }
             Rpc::ListStranded(id) => then(self.copies.list_stranded(&id)),
             Rpc::Missed(publish) => {

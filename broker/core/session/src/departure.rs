@@ -69,9 +69,16 @@ impl<R> Session<R> {
     /// Responds to `caller` once all messages so far have reached this `progress`.
     pub fn wait_for_all(&mut self, progress: Progress, caller: R, out: &mut Effects<R>) {
         if self.is_over() {
-            out.respond(caller, Err(DeliverError::Unknown));
+            self.when_ended(caller, Err(DeliverError::Unknown), out);
         } else {
             self.wait(self.last_queued(), progress, caller, out);
+        }
+    }
+
+    /// Ends the wait of the publishers that wait for the move.
+    pub fn fail_late_publishers(&mut self, out: &mut Effects<R>) {
+        if let Some(owner) = self.queues.role.owner() {
+            out.respond_to_all(owner.late_publishers.drain(..), Err(DeliverError::Unknown));
         }
     }
 

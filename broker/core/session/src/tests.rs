@@ -457,7 +457,7 @@ fn a_publish_that_waits_does_not_prolong_a_departure() {
     assert_eq!(responses(&mut out), [("before", Err(DeliverError::Unknown))]);
     assert!(!session.has_waiting_callers());
 
-    session.end(&mut out);
+    session.fail_late_publishers(&mut out);
     assert_eq!(responses(&mut out), [("during", Err(DeliverError::Unknown))]);
 }
 

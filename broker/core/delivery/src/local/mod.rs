@@ -27,7 +27,7 @@ mod id_index;
 pub(crate) mod jobs;
 mod keys;
 mod member_set;
-mod moved_members;
+pub(crate) mod moved_members;
 pub mod owner_check;
 mod recent_publishes;
 mod record_queue;
@@ -93,7 +93,7 @@ pub struct LocalConnections<H: Host> {
     /// Notifies publishers that a client has acknowledged their message.
     pub(crate) receipts: Arc<Receipts<H>>,
     pub(crate) members: Arc<TopicMembers<H>>,
-    moved_members: Arc<MovedMembers<H>>,
+    pub(crate) moved_members: Arc<MovedMembers<H>>,
     pub(crate) replicator: Arc<Replicator<H>>,
     /// Passes clients' acknowledgements on to their standbys.
     pub(crate) acknowledgements: Arc<DeferredAcks<H>>,

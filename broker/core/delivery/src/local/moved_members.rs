@@ -24,7 +24,7 @@ pub(crate) struct MovedMembers<H: Host> {
 
 impl<H: Host> MovedMembers<H> {
     /// Calls `then` with whether all messages for the client so far have reached `progress`.
-    pub(super) fn wait(
+    pub(crate) fn wait(
         self: Arc<Self>,
         id: ConnectionId,
         progress: Progress,
@@ -32,7 +32,9 @@ impl<H: Host> MovedMembers<H> {
     ) {
         self.host.clone().synchronize(None, move |_| {
             let owner = self.host.directory(|directory| directory.holder(directory.entry(id)?));
-            let Some(owner) = owner else { return then(false) };
+            let Some(owner) = owner.filter(|run| run.node != self.peers.node()) else {
+                return then(false);
+            };
             let request = ProgressWait {
                 connection: id.as_bytes().to_vec(),
                 needs_answer: progress == Progress::Answered,

@@ -67,6 +67,7 @@ use posthorn_types::message::outcome::{DeliverError, PostError, Reached};
 use posthorn_types::message::post::Stamping;
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::TopicId;
+use posthorn_types::queues::outbox::Progress;
 use posthorn_types::sync::{LockRank, Mutex, Ranked};
 
 use crate::groups::interest::Interest;
@@ -229,9 +230,10 @@ impl<H: Host> Publisher<H> {
             return;
         }
 
-        // If an owner has not responded, count the copies of its members as reached, unless the
-        // outcome at some node is unknown.
-        let then = |total: BroadcastOutcome| then(total.map(Reached::with_standbys));
+        let progress = post.progress;
+        let then = move |total: BroadcastOutcome| {
+            then(total.map(|reached| count_standbys(reached, progress)));
+        };
         // Two kinds of message need a history: one that ends the history, and one whose publisher
         // waits until a client has acknowledged it.
         let needs_history = post.is_last || post.is_awaited;
@@ -812,6 +814,17 @@ fn add_reached(tally: Tally<BroadcastOutcome>, reached: Reached) {
             sum.add(reached);
         }
     });
+}
+
+/// Counts the copies of members whose owner has not responded. A copy shows only that the message
+/// is queued. If the publisher waits for more, the outcome at that owner is unknown.
+fn count_standbys(reached: Reached, progress: Progress) -> Reached {
+    let accepted = reached.accepted;
+    let reached = reached.with_standbys();
+    if progress == Progress::Accepted || reached.accepted == accepted {
+        return reached;
+    }
+    Reached { accepted, nodes_unknown: 1, ..reached }
 }
 
 #[cfg(test)]

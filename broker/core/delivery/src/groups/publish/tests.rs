@@ -108,6 +108,16 @@ fn a_count_is_repeated_if_a_member_that_is_over_here_continues_at_its_standby() 
 }
 
 #[test]
+fn a_copy_does_not_confirm_that_a_message_is_written() {
+    let reached = Reached { accepted: 1, copies: vec![(OTHER, 2)], ..Reached::default() };
+    let counts = [Progress::Accepted, Progress::Written].map(|progress| {
+        let reached = count_standbys(reached.clone(), progress);
+        (reached.accepted, reached.nodes_unknown)
+    });
+    assert_eq!(counts, [(3, 0), (1, 1)]);
+}
+
+#[test]
 fn a_member_that_two_nodes_report_is_counted_once() {
     let node = node(&[HERE, OTHER]);
     let results = Results::new();

@@ -59,7 +59,7 @@ pub(crate) mod swaps;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use posthorn_session::{Session, StandbyEvent};
 use posthorn_types::close::CloseCause;
@@ -81,6 +81,8 @@ use crate::settings::RETRY_PAUSE;
 
 /// How many times this node tries to hand a connection over.
 const ATTEMPTS_MAX: u32 = 4;
+/// How long a handover waits for a handler before the publishes that wait for it fail.
+const SLOW_HANDLER: Duration = Duration::from_secs(2);
 
 /// The owner's side of replication: it finds standbys for this node's connections.
 /// [`Copies`](copies::Copies) is the standby's side.
@@ -257,6 +259,22 @@ impl<H: Host> Standbys<H> {
         let connection = handle.clone();
         let on_quiet = Box::new(move |_| Self::ask_to_take_over(&connection, on_settled));
         handle.with(|session, out| session.calls.when_quiet(on_quiet, out));
+        Self::break_circular_wait(handle.clone());
+    }
+
+    /// The handover waits for a backend's handler, which may itself wait for a publish to this
+    /// client, and so for the handover. Such publishes therefore fail while a handler is slow.
+    fn break_circular_wait(handle: Arc<Handle<H>>) {
+        let is_waiting = |session: &Session<_>| !session.is_over() && session.calls.in_flight() > 0;
+        if !handle.read(is_waiting) {
+            return;
+        }
+        handle.host().clone().after(SLOW_HANDLER, move || {
+            if handle.read(is_waiting) {
+                handle.with(Session::fail_late_publishers);
+                Self::break_circular_wait(handle);
+            }
+        });
     }
 
     fn ask_to_take_over(handle: &Arc<Handle<H>>, on_settled: Responder) {

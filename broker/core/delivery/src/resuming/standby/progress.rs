@@ -4,18 +4,18 @@
 use std::sync::Arc;
 
 use posthorn_types::ids::ConnectionId;
-use posthorn_types::message::outcome::CommandOutcome;
+use posthorn_types::message::outcome::{CommandOutcome, DeliverError};
 use posthorn_types::queues::outbox::Progress;
 
 use crate::host::{BoxThen, Host};
-use crate::local::registry::ConnectionRegistry;
+use crate::local::LocalConnections;
 use crate::peers::rpc::{ProgressWait, Reply, Verdict};
 use crate::resuming::standby::copies::Copies;
 
 /// Replies with `Done` once all messages for the client so far have reached the requested progress.
 pub(crate) fn on_request<H: Host>(
     copies: &Arc<Copies<H>>,
-    registry: Arc<ConnectionRegistry<H>>,
+    local: Arc<LocalConnections<H>>,
     request: &ProgressWait,
     then: BoxThen<Reply>,
 ) {
@@ -24,10 +24,18 @@ pub(crate) fn on_request<H: Host>(
     };
     let progress = if request.needs_answer { Progress::Answered } else { Progress::Written };
     let wait = move || {
-        let Some(handle) = registry.get(id) else { return then(Verdict::Unknown.into()) };
-        let responder = Box::new(move |outcome: CommandOutcome| {
-            let verdict = if outcome.is_ok() { Verdict::Done } else { Verdict::Unknown };
+        let moved_members = local.moved_members.clone();
+        let reply = |has_reached: bool| {
+            let verdict = if has_reached { Verdict::Done } else { Verdict::Unknown };
             then(verdict.into());
+        };
+        // The connection may have moved again.
+        let Some(handle) = local.registry.get(id) else {
+            return moved_members.wait(id, progress, reply);
+        };
+        let responder = Box::new(move |outcome: CommandOutcome| match outcome {
+            Err(DeliverError::MOVED) => moved_members.wait(id, progress, reply),
+            outcome => reply(outcome.is_ok()),
         });
         handle.with(|session, out| session.wait_for_all(progress, responder, out));
     };
