@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::audiences::audience;
+use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::{eventually, post, within};
+use posthorn_chaos::hub_client::HubClient;
+use posthorn_chaos::{authorized, eventually, post, reliable, within};
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::{PostToConnectionRequest, PublishRequest, WaitFor};
 use tokio::io::AsyncWriteExt as _;
@@ -21,12 +23,6 @@ const SENT: &str = "posthorn_messages_sent_total";
 async fn calls_that_wait_for_a_client_outlast_the_drain_of_the_called_node() {
     let mut cluster = Cluster::of(2).one_voter().start().await;
     let (mut client, id) = paused_client(&cluster, 0).await;
-    let publish = PublishRequest {
-        audience: Some(audience(None)),
-        payload: Some(Payload::Text("hello".to_owned())),
-        wait_for: WaitFor::Answered.into(),
-        ..PublishRequest::default()
-    };
     let (mut grpc, mut groups) = (cluster.grpc(1).await, cluster.groups(1).await);
 
     let draining = async {
@@ -39,13 +35,42 @@ async fn calls_that_wait_for_a_client_outlast_the_drain_of_the_called_node() {
     };
     let (posted, published, ()) = tokio::join!(
         grpc.post_to_connection(waiting_post(&id)),
-        groups.publish(patient(publish)),
+        groups.publish(patient(waiting_publish())),
         draining
     );
     posted.unwrap();
     let reached = published.unwrap().into_inner().reached.unwrap();
     assert_eq!((reached.accepted, reached.unknown_nodes), (1, 0));
     assert_eq!(cluster.take(1).wait().await.code(), Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_publish_waits_for_a_member_that_a_drain_moves() {
+    let backend = Backend::start(reliable::echo).await;
+    let cluster = reliable::start(&backend, ", close_timeout_ms: 30000").await;
+    let mut member = HubClient::connect(&cluster, 0).await;
+    // The member misses the drain's Close frame for now, so its connection cannot move yet.
+    member.client.stop_reading();
+    cluster.node(0).signal(Signal::SIGTERM);
+    cluster.await_metric(0, PHASE, 2.0).await;
+    sleep(Duration::from_millis(1500)).await;
+
+    let mut groups = cluster.groups(1).await;
+    let mut request = authorized(reliable::TOKEN, waiting_publish());
+    request.set_timeout(Duration::from_secs(60));
+    let published = tokio::spawn(async move { groups.publish(request).await });
+    sleep(Duration::from_millis(500)).await;
+    assert!(!published.is_finished(), "{:?}", published.await);
+
+    assert_eq!(member.client.closed().await.0, 1012);
+    member.client.close().await;
+    let socket = eventually("the member to resume", || async {
+        member.try_reconnect(&cluster, 2).await.ok()
+    });
+    member.client = socket.await;
+    assert_eq!(member.data().await, "hello");
+    let reached = published.await.unwrap().unwrap().into_inner().reached.unwrap();
+    assert_eq!((reached.accepted, reached.rejected, reached.unknown_nodes), (1, 0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -120,6 +145,15 @@ async fn read_and_answer(client: &mut Client, count: usize) {
         assert_eq!(client.text().await, "hello");
     }
     client.id().await;
+}
+
+fn waiting_publish() -> PublishRequest {
+    PublishRequest {
+        audience: Some(audience(None)),
+        payload: Some(Payload::Text("hello".to_owned())),
+        wait_for: WaitFor::Answered.into(),
+        ..PublishRequest::default()
+    }
 }
 
 fn waiting_post(id: &str) -> Request<PostToConnectionRequest> {
