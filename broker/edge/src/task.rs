@@ -668,7 +668,9 @@ mod tests {
         let future = bytes_of(serve_connection);
         assert!(future <= 400, "{future}");
         let handle = size_of::<ConnectionHandle>();
-        assert!(handle <= 424, "{handle}");
+        // Only a debug build stores the rank of the session's lock.
+        let rank = if cfg!(debug_assertions) { size_of::<usize>() } else { 0 };
+        assert!(handle - rank <= 424, "{handle}");
     }
 
     #[test]

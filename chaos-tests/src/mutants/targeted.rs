@@ -218,8 +218,8 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "let-a-small-topic-overtake-the-log",
         file: "broker/core/delivery/src/local/fan_out.rs",
-        old: "self.log.catch_up(member, session);",
-        new: "let _ = self.log;",
+        old: "self.local.log.catch_up(member, session);",
+        new: "let _ = &self.local.log;",
         caught_by: Test::Unit("large_and_small_topics"),
     },
     Mutant {

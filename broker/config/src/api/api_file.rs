@@ -23,6 +23,7 @@ use crate::output::{definitions, schema};
 use crate::parsing::blanks::BlankChecker;
 use crate::parsing::error::ConfigError;
 use crate::parsing::findings::{ConfigErrors, Findings};
+use crate::parsing::ignored::warn_of_ignored;
 use crate::parsing::source;
 use crate::parsing::source::FileTexts;
 
@@ -98,7 +99,7 @@ impl ApiFile {
         size: NodeSize,
         findings: &Findings,
     ) -> ApiFile {
-        schema::warn_of_ignored(raw, &findings.in_file(path));
+        warn_of_ignored(raw, &findings.in_file(path));
         let folder = path.parent().unwrap_or(Path::new(""));
         let validate_api = |(id, raw): (&Arc<str>, &RawApi)| {
             let key = format!("apis.{id}");

@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::api::integration::function::FunctionName;
 use crate::api::mapping::{
-    self, ContentHandlingStrategy, NamedTexts, PassthroughBehavior, RawResponse,
+    self, ContentHandlingStrategy, NamedTexts, PassthroughBehavior, RawRequest, RawResponse,
 };
 pub use crate::api::mock::MockResponse;
 use crate::api::mock::RawMock;
@@ -219,9 +219,9 @@ pub(super) struct RawIntegration {
     /// Selects the template for a message. The syntax is that of `route_selection_expression`.
     pub(super) template_selection_expression: Option<String>,
     /// How to treat messages without a matching template.
-    pub(super) passthrough_behavior: Option<PassthroughBehavior>,
+    passthrough_behavior: Option<PassthroughBehavior>,
     /// How to convert a message before it is sent to the integration. Default: no conversion.
-    pub(super) content_handling_strategy: Option<ContentHandlingStrategy>,
+    content_handling_strategy: Option<ContentHandlingStrategy>,
     /// Responses to the client. A key is a `/regular expression/`, a string or `$default`. It is
     /// compared with the status of the backend's reply, or with a Lambda function's `errorMessage`.
     #[serde(default)]
@@ -313,8 +313,15 @@ impl RawIntegration {
             findings.warn_additionally(flaw);
         }
 
+        let request = RawRequest {
+            templates: &self.request_templates,
+            selection: self.template_selection_expression.as_ref(),
+            parameters: &self.request_parameters,
+            passthrough: self.passthrough_behavior,
+            content_handling: self.content_handling_strategy,
+        };
         let selector = if self.is_custom_lambda() { BY_ERROR_MESSAGE } else { BY_STATUS };
-        let mapping = mapping::validate(place, self, selector);
+        let mapping = mapping::validate(place, &request, &self.integration_responses, selector);
         findings.ok_or_report(mapping).map(Arc::new)
     }
 

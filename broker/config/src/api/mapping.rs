@@ -17,7 +17,6 @@ use posthorn_velocity::{Flaw, Template};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::integration::RawIntegration;
 use crate::parsing::blanks::Blank;
 use crate::parsing::error::Fault;
 
@@ -45,6 +44,16 @@ pub(super) enum ContentHandlingStrategy {
     ConvertToText,
 }
 
+/// The settings of an integration that describe its request.
+#[derive(Debug)]
+pub(super) struct RawRequest<'a> {
+    pub templates: &'a NamedTexts,
+    pub selection: Option<&'a String>,
+    pub parameters: &'a NamedTexts,
+    pub passthrough: Option<PassthroughBehavior>,
+    pub content_handling: Option<ContentHandlingStrategy>,
+}
+
 /// The response to a client, for replies that match this response's key.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -65,14 +74,14 @@ pub(super) struct RawResponse {
 }
 
 /// Compiles the mapping. `selector` is the expression for the part of a reply that is compared with
-/// the keys of `integration_responses`.
+/// the keys of `responses`.
 pub(super) fn validate(
     place: &str,
-    integration: &RawIntegration,
+    request: &RawRequest<'_>,
+    responses: &BTreeMap<String, RawResponse>,
     selector: &'static str,
 ) -> Result<CustomMapping, Fault> {
-    let request = request_mapping(place, integration)?;
-    let responses = &integration.integration_responses;
+    let request = request.validate(place)?;
     if responses.is_empty() {
         return Ok(CustomMapping { request, responses: None });
     }
@@ -89,37 +98,40 @@ pub(super) fn validate(
     Ok(CustomMapping { request, responses: Some(ResponseTable::new(selector, mappings)) })
 }
 
-fn request_mapping(place: &str, raw: &RawIntegration) -> Result<RequestMapping, Fault> {
-    let selection = raw.template_selection_expression.as_ref();
-    let pairs = raw.request_parameters.iter().map(|(key, value)| (&**key, &**value));
-    let parameters = RequestParameters::parse(pairs).map_err(|error| {
-        Fault::new(format!("{place}.request_parameters.{}", error.key), error.why.to_string())
-    })?;
-    Ok(RequestMapping {
-        templates: template_table(place, "request_templates", &raw.request_templates, selection)?,
-        passthrough: raw.passthrough_behavior.map_or_else(Passthrough::default, Passthrough::from),
-        parameters: Arc::new(parameters),
-        content_handling: raw.content_handling_strategy.map(ContentHandling::from),
-    })
+impl RawRequest<'_> {
+    fn validate(&self, place: &str) -> Result<RequestMapping, Fault> {
+        let RawRequest { templates, selection, parameters, passthrough, content_handling } = *self;
+        let pairs = parameters.iter().map(|(key, value)| (&**key, &**value));
+        let parameters = RequestParameters::parse(pairs).map_err(|error| {
+            Fault::new(format!("{place}.request_parameters.{}", error.key), error.why.to_string())
+        })?;
+        Ok(RequestMapping {
+            templates: template_table(place, "request_templates", templates, selection)?,
+            passthrough: passthrough.map_or_else(Passthrough::default, Passthrough::from),
+            parameters: Arc::new(parameters),
+            content_handling: content_handling.map(ContentHandling::from),
+        })
+    }
 }
 
 impl RawResponse {
     /// Compiles the templates and headers of one integration response.
     fn validate(&self, place: &str) -> Result<ResponseMapping, Fault> {
-        let selection = self.template_selection_expression.as_ref();
-        let pairs = self.response_parameters.iter().map(|(key, value)| (&**key, &**value));
+        let RawResponse {
+            response_templates,
+            response_parameters,
+            template_selection_expression,
+            content_handling_strategy,
+        } = self;
+        let selection = template_selection_expression.as_ref();
+        let pairs = response_parameters.iter().map(|(key, value)| (&**key, &**value));
         let parameters = ResponseParameters::parse(pairs).map_err(|error| {
             Fault::new(format!("{place}.response_parameters.{}", error.key), error.why.to_string())
         })?;
         Ok(ResponseMapping {
-            templates: template_table(
-                place,
-                "response_templates",
-                &self.response_templates,
-                selection,
-            )?,
+            templates: template_table(place, "response_templates", response_templates, selection)?,
             parameters,
-            content_handling: self.content_handling_strategy.map(ContentHandling::from),
+            content_handling: content_handling_strategy.map(ContentHandling::from),
         })
     }
 }

@@ -27,6 +27,7 @@ use crate::output::{definitions, schema};
 use crate::parsing::blanks::BlankChecker;
 use crate::parsing::error::{ConfigError, DUPLICATE_KEY, Fault};
 use crate::parsing::findings::{ConfigErrors, Findings, ScopedFindings};
+use crate::parsing::ignored::warn_of_ignored;
 use crate::parsing::source::{self, FileTexts, Locator};
 use crate::parsing::yaml;
 
@@ -74,7 +75,7 @@ impl Document {
             // `raw` is the typed form of the JSON `tree`.
             let raw = source::read_tree(&mut tree, text, |fault| file_findings.error(fault))?;
 
-            schema::warn_of_ignored(&raw, &file_findings);
+            warn_of_ignored(&raw, &file_findings);
             // Report settings that are written, but have no value.
             BlankChecker { schema: &schema::API_FILE, environment: &[], findings: file_findings }
                 .check(&tree);

@@ -3,6 +3,7 @@
 pub(crate) mod blanks;
 pub(crate) mod error;
 pub(crate) mod findings;
+pub(crate) mod ignored;
 pub(crate) mod locations;
 pub(crate) mod secret;
 pub(crate) mod source;

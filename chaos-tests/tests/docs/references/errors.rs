@@ -204,7 +204,9 @@ fn reasons_with_codes() -> BTreeSet<(String, String)> {
         text.len() > 3 && text.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
     };
     let sources = sources_below(&root().join("broker/api/src"));
-    let with_errors = sources.iter().filter(|source| source.contains("ApiError {"));
+    let makes_errors =
+        |source: &&String| source.contains("ApiError {") || source.contains("ApiError::new(");
+    let with_errors = sources.iter().filter(makes_errors);
     let mut reasons = BTreeSet::new();
     for function in with_errors.flat_map(|source| source.split("fn ")) {
         for (before, reason) in string_literals(function).filter(|(_, text)| is_reason(text)) {
