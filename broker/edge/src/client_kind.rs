@@ -3,28 +3,25 @@
 use std::sync::Arc;
 
 use posthorn_authorization::hubs::parse_hub_name;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::handshake::{self, HandshakeRequest};
 use crate::permits::Permits;
 use crate::request::HandshakeKind;
-use crate::transport::tcp::OverTcp;
+use crate::transport::tcp::ByteStream;
 use crate::{Edge, Peer, event_stream, hub_handshake};
 
 impl Edge {
     /// Performs the HTTP handshake. If it opens a connection, this starts the task that serves it.
-    pub(super) async fn open_connection<S>(
+    pub(super) async fn open_connection<S: ByteStream>(
         self: Arc<Edge>,
         stream: S,
         peer: Peer,
         deadline: Instant,
         tasks: TaskTracker,
         permits: Permits,
-    ) where
-        S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-    {
+    ) {
         // Each step is boxed, so that it takes memory only while it runs.
         let read = Box::pin(HandshakeRequest::read(&self, stream, peer, deadline, permits));
         let Some(request) = read.await else { return };

@@ -8,7 +8,6 @@
 
 use posthorn_engine::entry_points::StageAddress;
 use posthorn_session::encodings::envelope::CLOSED_ID;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::TaskTracker;
 
 use crate::Edge;
@@ -19,7 +18,7 @@ use crate::request::{HandshakeHead, HandshakeKind};
 use crate::response::HttpResponse;
 use crate::task::ConnectionTask;
 use crate::transport::events::{EventStream, Framing};
-use crate::transport::tcp::OverTcp;
+use crate::transport::tcp::ByteStream;
 
 const STREAM_HEADERS: [(&str, &str); 3] = [
     ("Content-Type", "text/event-stream"),
@@ -37,14 +36,12 @@ struct EventClient {
 }
 
 /// Performs the handshake, and starts the task of the stream.
-pub(super) async fn open<S>(
+pub(super) async fn open<S: ByteStream>(
     edge: &Edge,
     mut request: Box<HandshakeRequest<S>>,
     hub: Option<String>,
     tasks: &TaskTracker,
-) where
-    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-{
+) {
     let kind = EventClient { cors: cors_headers(edge, &request.head), hub };
     if let Some(response) = kind.immediate_response(&request.head) {
         response.send(&mut request.socket.stream).await;

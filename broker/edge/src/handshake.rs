@@ -41,7 +41,7 @@ use crate::request::{HandshakeHead, switching_protocols};
 use crate::response::{HttpResponse, count_rejection, reject};
 use crate::task::ConnectionTask;
 use crate::transport::compression::Compression;
-use crate::transport::tcp::OverTcp;
+use crate::transport::tcp::ByteStream;
 use crate::transport::websocket::WebSocket;
 use crate::transport::{Output, Transport as _};
 use crate::{Edge, Peer, handshake_span, rejections};
@@ -137,7 +137,7 @@ enum HandshakeEvent {
     ClientLeft,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> HandshakeRequest<S> {
+impl<S: ByteStream> HandshakeRequest<S> {
     /// Reads a request for a connection. Returns `None` if the socket ends without one.
     pub(super) async fn read(
         edge: &Edge,
@@ -156,24 +156,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> HandshakeRequest<S> {
 }
 
 /// Performs the handshake of a plain client, and starts the task of its connection.
-pub(super) async fn open<S>(edge: &Edge, request: Box<HandshakeRequest<S>>, tasks: &TaskTracker)
-where
-    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-{
+pub(super) async fn open<S: ByteStream>(
+    edge: &Edge,
+    request: Box<HandshakeRequest<S>>,
+    tasks: &TaskTracker,
+) {
     let Some(handshake) = connect(edge, request, &PlainClient).await else { return };
     let first_message = None;
     handshake.upgrade(edge, &PlainClient, first_message, tasks).await;
 }
 
 /// Performs a handshake up to its response. Returns `None` if the client has left or was rejected.
-pub(super) async fn connect<S>(
+pub(super) async fn connect<S: ByteStream>(
     edge: &Edge,
     request: Box<HandshakeRequest<S>>,
     kind: &dyn ClientKind,
-) -> Option<Box<PendingHandshake<S>>>
-where
-    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-{
+) -> Option<Box<PendingHandshake<S>>> {
     // Boxed, so that it takes no memory while the backend is called.
     let mut handshake = Box::pin(accept(edge, request, kind)).await?;
     if !handshake.run(kind).await {
@@ -346,10 +344,7 @@ async fn wait_for_disconnect<S: AsyncRead + Unpin>(stream: &mut S, early: &mut V
     std::future::pending::<()>().await;
 }
 
-impl<S> PendingHandshake<S>
-where
-    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-{
+impl<S: ByteStream> PendingHandshake<S> {
     /// Performs the state machine's actions. Returns whether the connection is to be opened.
     async fn run(&mut self, kind: &dyn ClientKind) -> bool {
         loop {

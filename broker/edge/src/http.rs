@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use crate::permits::Permits;
 use crate::request::{self, CallHead, EdgeRequest, HandshakeHead, HeadError, Headers};
 use crate::response::{HttpResponse, count_rejection, reject};
+use crate::transport::tcp::ByteStream;
 use crate::{Edge, Peer, invalid_handshake, js_library, lingering_close};
 
 /// The client that sent a request, as reported by trusted proxies.
@@ -40,16 +41,13 @@ pub(super) struct ClientOrigin {
 /// Handles requests until one is a *handshake*: a request for a WebSocket or for server-sent
 /// events. Returns its head, and the bytes that follow it. Returns `None` if the socket must be
 /// closed.
-pub(super) async fn next_handshake<S>(
+pub(super) async fn next_handshake<S: ByteStream>(
     edge: &Edge,
     stream: &mut S,
     peer: Peer,
     mut deadline: Instant,
     permits: &mut Permits,
-) -> Option<(HandshakeHead, Vec<u8>)>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+) -> Option<(HandshakeHead, Vec<u8>)> {
     let mut has_carried_call = false;
     loop {
         let mut bytes = Vec::new();
@@ -155,16 +153,13 @@ async fn wait_for_shortage(edge: &Edge) {
 
 /// Handles a call of the `@connections` API. Returns `None` if the socket can carry no further
 /// request.
-async fn handle_api_call<S>(
+async fn handle_api_call<S: ByteStream>(
     edge: &Edge,
     stream: &mut S,
     peer: Peer,
     call: CallHead,
     permits: &mut Permits,
-) -> Option<()>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+) -> Option<()> {
     let Some(calls) = &edge.calls else {
         // This listener accepts no API calls. So treat the request as a failed WebSocket handshake.
         // `call.fault` says why it is not a valid one.
@@ -213,10 +208,8 @@ pub(super) fn client_origin(proxies: &Proxies, headers: &Headers, peer: Peer) ->
             .map(|(_, value)| value.trim())
     };
     // Returns the last value of a header, if the peer is a trusted proxy.
-    let trusted_header = |name| {
-        let value = header_values(name).next_back()?;
-        if proxies.is_trusted(peer_ip) { Some(value) } else { None }
-    };
+    let trusted_header =
+        |name| header_values(name).next_back().filter(|_| proxies.is_trusted(peer_ip));
 
     let ForwardingChain { client, forwarded_for } =
         proxies.chain(peer_ip, header_values("x-forwarded-for"));

@@ -14,7 +14,6 @@ use posthorn_connection::Connection;
 use posthorn_engine::entry_points::{Clients, StageAddress};
 use posthorn_telemetry::Refused;
 use posthorn_types::connection_info::ConnectionInfo;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::TaskTracker;
 
 use crate::Edge;
@@ -26,20 +25,18 @@ use crate::request::HandshakeHead;
 use crate::response::{HttpResponse, reject};
 use crate::resume::{reject_permanently, resume};
 use crate::resuming_client::{ResumeRejection, ResumingClient};
-use crate::transport::tcp::OverTcp;
+use crate::transport::tcp::ByteStream;
 
 /// The hub with this name, as the client's URL spells it.
 struct Hub(String);
 
 /// Opens or resumes the client's connection, and starts its task.
-pub(super) async fn open<S>(
+pub(super) async fn open<S: ByteStream>(
     edge: &Arc<Edge>,
     request: Box<HandshakeRequest<S>>,
     name: String,
     tasks: &TaskTracker,
-) where
-    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-{
+) {
     let hub = Hub(name);
     if ResumingClient::is_request(&request.head) {
         Box::pin(accept_resuming(edge, request, &hub, tasks)).await;
@@ -62,14 +59,12 @@ pub(super) async fn open<S>(
 }
 
 /// Authorizes a client that asks to resume a connection, and continues that connection.
-async fn accept_resuming<S>(
+async fn accept_resuming<S: ByteStream>(
     edge: &Arc<Edge>,
     mut request: Box<HandshakeRequest<S>>,
     hub: &Hub,
     tasks: &TaskTracker,
-) where
-    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-{
+) {
     let ip = request.origin.ip;
     edge.engine.handshakes.find_stage_and_count(hub.address(&request.head), ip);
     // The limits for new clients do not apply.

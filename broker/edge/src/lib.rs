@@ -179,12 +179,7 @@ impl Edge {
         stop: CancellationToken,
     ) {
         let mut backoff = ShortageRetry::new("accept clients");
-        loop {
-            let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
-                () = stop.cancelled() => return,
-            };
-
+        while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
             match accepted {
                 Ok((stream, address)) => {
                     backoff.on_success();

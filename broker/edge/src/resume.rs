@@ -45,7 +45,7 @@ use crate::response::{HttpResponse, count_rejection};
 use crate::resuming_client::ResumingClient;
 use crate::task::ConnectionTask;
 use crate::transport::compression::Compression;
-use crate::transport::tcp::OverTcp;
+use crate::transport::tcp::ByteStream;
 use crate::transport::websocket::WebSocket;
 use crate::transport::{Output, Transport as _};
 use crate::{Edge, crowded, suspension};
@@ -97,15 +97,13 @@ struct RelayResponse {
 
 /// Finds the connection that an authorized client asks to resume, and continues it on the client's
 /// socket in a new task.
-pub(super) async fn resume<S>(
+pub(super) async fn resume<S: ByteStream>(
     edge: &Arc<Edge>,
     ClientSocket { mut stream, early_bytes: early, mut permits }: ClientSocket<S>,
     mut client: ResumingClient,
     scope: Scope,
     tasks: &TaskTracker,
-) where
-    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-{
+) {
     if edge.engine.is_leaving() {
         return reject_temporarily(edge, &mut stream, &client, Refused::Draining).await;
     }
@@ -179,10 +177,7 @@ pub(super) async fn resume<S>(
     }
 }
 
-fn spawn_relay<S>(edge: Arc<Edge>, relay: Box<Relay<S>>, tasks: TaskTracker)
-where
-    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-{
+fn spawn_relay<S: ByteStream>(edge: Arc<Edge>, relay: Box<Relay<S>>, tasks: TaskTracker) {
     tasks.clone().spawn(probed(async move {
         // If the connection moves to this node, it continues on the same socket.
         if let Some((task, permits)) = relay.run(&edge).await {
@@ -290,16 +285,13 @@ async fn release(
 }
 
 /// Responds with a 101, and continues a released connection on the new socket.
-async fn attach<S>(
+async fn attach<S: ByteStream>(
     edge: &Edge,
     ClientSocket { mut stream, early_bytes: early, mut permits }: ClientSocket<S>,
     client: &ResumingClient,
     handle: Arc<ConnectionHandle>,
     ReleasedConnection { mut machine, stage_permit }: ReleasedConnection,
-) -> (ConnectionTask<WebSocket<S>>, Permits)
-where
-    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-{
+) -> (ConnectionTask<WebSocket<S>>, Permits) {
     permits.stage = stage_permit;
     permits.handshake = None;
     let now = Instant::now();
@@ -468,10 +460,11 @@ async fn reject_temporarily<S: AsyncRead + AsyncWrite + Unpin>(
 
 /// Notifies a client that its connection has ended, with a 101 and a Close frame. The client then
 /// opens a new connection, unless a backend has closed the old one for good.
-pub(super) async fn reject_permanently<S>(edge: &Edge, mut stream: S, client: &ResumingClient)
-where
-    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
-{
+pub(super) async fn reject_permanently<S: ByteStream>(
+    edge: &Edge,
+    mut stream: S,
+    client: &ResumingClient,
+) {
     // A client that was rejected before its token was read has no close to look up.
     let final_close = if client.token.is_empty() {
         Ok(None)

@@ -37,7 +37,7 @@ use crate::resume::REJECTION_TIMEOUT;
 use crate::resuming_client::ResumingClient;
 use crate::task::ConnectionTask;
 use crate::transport::compression::Compression;
-use crate::transport::tcp::OverTcp;
+use crate::transport::tcp::ByteStream;
 use crate::transport::websocket::WebSocket;
 
 /// The byte that ends the owner's frames, because the connection has moved. No valid frame begins
@@ -68,7 +68,7 @@ pub(super) struct Relay<S> {
     pub(super) permits: Permits,
 }
 
-impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Relay<S> {
+impl<S: ByteStream> Relay<S> {
     /// Relays bytes until the connection has moved to this node, and then returns its task.
     ///
     /// Returns `None` if either side has ended, or this node shuts down. The owner then keeps the

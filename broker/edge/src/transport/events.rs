@@ -15,10 +15,10 @@ use posthorn_connection::frames::IncomingFrame;
 use posthorn_session::messages::budget::Budget;
 use posthorn_types::close::{CloseCause, CloseFrame};
 use posthorn_types::queues::outbox::OutboxPosition;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::transport::tcp::OverTcp;
+use crate::transport::tcp::{ByteStream, OverTcp};
 use crate::transport::write_queue::{WriteQueue, payload_bytes};
 use crate::transport::{Input, Output, Transport};
 
@@ -100,7 +100,7 @@ impl<S: OverTcp> EventStream<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Transport for EventStream<S> {
+impl<S: ByteStream> Transport for EventStream<S> {
     fn tcp(&self) -> Option<&TcpStream> {
         self.stream.tcp()
     }

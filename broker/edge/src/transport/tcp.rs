@@ -2,6 +2,7 @@
 
 use posthorn_fabric::PeerStream;
 use posthorn_tls::TlsStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 /// A byte stream that may run over a TCP socket of this node.
@@ -9,6 +10,14 @@ pub(crate) trait OverTcp {
     /// Returns the TCP socket. `None` for a stream in memory, or through another node.
     fn tcp(&self) -> Option<&TcpStream>;
 }
+
+/// A stream that can carry a client's connection: TCP, TLS, or a relay from another node.
+pub(crate) trait ByteStream:
+    AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static
+{
+}
+
+impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> ByteStream for S {}
 
 impl OverTcp for TcpStream {
     fn tcp(&self) -> Option<&TcpStream> {

@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::transport::compression::Compression;
-use crate::transport::tcp::OverTcp;
+use crate::transport::tcp::ByteStream;
 use crate::transport::write_queue::{WriteQueue, payload_bytes};
 use crate::transport::{Input, Output, Transport};
 
@@ -192,7 +192,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> WebSocket<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static> Transport for WebSocket<S> {
+impl<S: ByteStream> Transport for WebSocket<S> {
     fn tcp(&self) -> Option<&TcpStream> {
         self.stream.tcp()
     }

@@ -288,13 +288,10 @@ impl RunningDisconnect {
         let Some(call) = &self.call else { return };
         match self.retrier.attempt(&stages, call).await {
             DisconnectOutcome::Settled => {
-                let disconnects = &self.retrier;
-                disconnects
-                    .consensus
-                    .registrar()
-                    .close(call.pending.origin.run, call.pending.connection);
+                let DisconnectRetrier { consensus, metrics, .. } = &*self.retrier;
+                consensus.registrar().close(call.pending.origin.run, call.pending.connection);
                 if call.pending.local_permit.is_none() {
-                    disconnects.metrics.directory.disconnects.orphans_settled.increment(1);
+                    metrics.directory.disconnects.orphans_settled.increment(1);
                 }
                 self.end();
             }

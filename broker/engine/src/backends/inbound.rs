@@ -180,13 +180,8 @@ impl Inbound {
         show_received(handle, message, Some(route_key));
         route.metrics.messages_received.increment(1);
         if let Err(cause) = RateLimits::of_route(stage, route).take(handle) {
-            reject(
-                Some(stage),
-                Some(route_key),
-                &in_flight,
-                &route.metrics,
-                MessageRejection::Throttled(&cause),
-            );
+            let rejection = MessageRejection::Throttled(&cause);
+            reject(Some(stage), Some(route_key), &in_flight, &route.metrics, rejection);
             return;
         }
 
@@ -233,13 +228,8 @@ impl Inbound {
         let InFlight { handle, message, .. } = &in_flight;
         let metrics = &route.metrics;
         if let Err(error) = validated {
-            reject(
-                Some(stage),
-                Some(route_key),
-                &in_flight,
-                metrics,
-                MessageRejection::Invalid(&error),
-            );
+            let rejection = MessageRejection::Invalid(&error);
+            reject(Some(stage), Some(route_key), &in_flight, metrics, rejection);
             return;
         }
         let Some(response) = &mut route.integration.answer_now(&handle.info, Some(message)) else {

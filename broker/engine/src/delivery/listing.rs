@@ -9,7 +9,7 @@ use std::time::Instant;
 use posthorn_auth::scope::Scope;
 use posthorn_cluster::listing::{self, ConnectionFilter, ConnectionPage, PageLimits, PageStart};
 use posthorn_consensus::Consensus;
-use posthorn_types::message::outcome::{DeliverError, Unavailable};
+use posthorn_types::message::outcome::DeliverError;
 use tokio::sync::Semaphore;
 
 /// The maximum number of pages that are built at the same time. Further requests wait.
@@ -48,11 +48,9 @@ impl Listings {
         deadline: Instant,
     ) -> Result<ConnectionPage, DeliverError> {
         let permit = tokio::time::timeout_at(deadline.into(), self.permits.acquire()).await;
-        let Ok(Ok(_permit)) = permit else {
-            return Err(DeliverError::Unavailable(Unavailable::Busy));
-        };
+        let Ok(Ok(_permit)) = permit else { return Err(DeliverError::BUSY) };
         if request.is_linearizable && self.consensus.barrier().await.is_err() {
-            return Err(DeliverError::Unavailable(Unavailable::NoQuorum));
+            return Err(DeliverError::NO_QUORUM);
         }
 
         let snapshot = self.consensus.replica().read(Clone::clone);
@@ -63,6 +61,6 @@ impl Listings {
             let is_visible = |api: &str, stage: &str| scope.covers_stage(api, stage);
             listing::page(&snapshot, &filter, from, limits, is_visible)
         });
-        building.await.map_err(|_| DeliverError::Unavailable(Unavailable::Busy))
+        building.await.map_err(|_| DeliverError::BUSY)
     }
 }

@@ -54,8 +54,8 @@ pub async fn for_each_connection(
     await_callback(|then| delivery.local().fold(delivery.registry().iter(), (), visit, then)).await;
 }
 
-/// Watches for *runs* (lifetimes of nodes in the cluster) that leave or are evicted. Ends the
-/// pending requests to them, and lets `delivery` assign their work to other runs. Never returns.
+/// Watches for runs that leave or are evicted. Ends the pending requests to them, and lets
+/// `delivery` assign their work to other runs. Never returns.
 pub async fn follow_evictions(delivery: &Delivery, consensus: &Consensus, fabric: &Fabric) {
     let mut epoch = consensus.replica().watch_epoch();
     let mut ready = consensus.watch_ready();

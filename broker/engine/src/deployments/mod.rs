@@ -154,12 +154,7 @@ impl Deployer {
         request: &DeployRequest,
         deadline: Instant,
     ) -> Result<Deployed, DeployError> {
-        let mut call = DeployOperation {
-            deployer: self,
-            deadline,
-            timeout_error: DeployError::NoQuorum,
-            nodes_with_file: BTreeSet::new(),
-        };
+        let mut call = DeployOperation::new(self, deadline);
         let result = match &request.restore {
             Some(restore) => {
                 timeout_at(deadline.into(), Box::pin(call.restore(request, restore))).await
@@ -179,12 +174,7 @@ impl Deployer {
         deadline: Instant,
     ) -> Result<(u64, bool), DeployError> {
         let topic = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone };
-        let mut call = DeployOperation {
-            deployer: self,
-            deadline,
-            timeout_error: DeployError::NoQuorum,
-            nodes_with_file: BTreeSet::new(),
-        };
+        let mut call = DeployOperation::new(self, deadline);
         let result = timeout_at(deadline.into(), call.remove(&topic, expected)).await;
 
         // If the call has timed out while the stage still has connections, the error says so.
@@ -266,6 +256,11 @@ impl Deployer {
 }
 
 impl DeployOperation<'_> {
+    fn new(deployer: &Deployer, deadline: Instant) -> DeployOperation<'_> {
+        let timeout_error = DeployError::NoQuorum;
+        DeployOperation { deployer, deadline, timeout_error, nodes_with_file: BTreeSet::new() }
+    }
+
     /// Performs the steps of a [`Rollout`] until it ends.
     async fn deploy(&mut self, deploy_request: &DeployRequest) -> Result<Deployed, DeployError> {
         let (deployments, expected) =
@@ -523,12 +518,9 @@ impl DeployOperation<'_> {
         let new = new.clone();
         let deployments = deployments.clone();
         let config = self.deployer.serving().config();
-        let review = self
-            .deployer
-            .participant
-            .compiler
-            .run(move || owned_request.review(&new, &deployments, &config));
-        let review = review.await.ok_or(DeployError::Busy)?;
+        let compare = move || owned_request.review(&new, &deployments, &config);
+        let review =
+            self.deployer.participant.compiler.run(compare).await.ok_or(DeployError::Busy)?;
 
         if review.needs_force.is_empty() || request.is_forced || request.is_dry_run {
             return Ok(review);

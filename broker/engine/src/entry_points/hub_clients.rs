@@ -120,11 +120,9 @@ impl Clients {
 
         // The client is not new, so the stage's limit of connections does not apply.
         let no_limit = None;
-        let stage_permit = self
-            .stages
-            .load_full()
-            .of(&handle.info)
-            .and_then(|stage| stage.connections.enter(no_limit));
+        let stages = self.stages.load_full();
+        let stage_permit =
+            stages.of(&handle.info).and_then(|stage| stage.connections.enter(no_limit));
         Some((handle, stage_permit))
     }
 

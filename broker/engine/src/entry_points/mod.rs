@@ -312,8 +312,8 @@ impl Engine {
         self.disconnects.clone().call_all().await;
     }
 
-    /// Handles the evictions of other *runs* (lifetimes of nodes in the cluster): takes over their
-    /// `$disconnect` calls, and fails requests that wait for them. Never returns.
+    /// Handles the evictions of other runs: takes over their `$disconnect` calls, and fails
+    /// requests that wait for them. Never returns.
     pub async fn follow_evictions(self: Arc<Engine>) {
         let delivery = delivery::follow_evictions(&self.delivery, &self.consensus, &self.fabric);
         tokio::join!(self.disconnects.clone().inherit(), delivery);
