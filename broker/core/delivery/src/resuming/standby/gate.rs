@@ -80,6 +80,8 @@ struct PublisherState {
 /// A publisher's promise not to skip this node, and the publishes that have skipped it before.
 #[derive(Default)]
 struct PublisherPromise {
+    /// The run of this node that all of this is about. A later run must ask again.
+    local_run: Option<NodeRun>,
     ends_at: Option<BootTime>,
     /// How long the next promise should last, before the limits are applied.
     wanted_duration: Duration,
@@ -239,6 +241,10 @@ impl<H: Host> PublishGate<H> {
         publish: Option<u64>,
     ) -> Option<GateDecision> {
         let Some(number) = publish else { return Some(GateDecision::Apply) };
+        let local_run = self.host.lease_status().run;
+        if promise.local_run != local_run {
+            *promise = PublisherPromise { local_run, ..PublisherPromise::default() };
+        }
         let was_skipped = promise.skipped.remove(&number).is_some();
         if was_skipped {
             return Some(GateDecision::Drop);
@@ -271,11 +277,13 @@ impl<H: Host> PublishGate<H> {
         // Use the last lane, because the updates for copies prefer the first lanes, and could delay
         // the request.
         let lane = self.host.lanes() - 1;
+        let local_run = promise.local_run;
         self.peers.call(run, lane, Rpc::Promise(request), PROMISE_MAX, move |response| {
             if response.is_ok() {
-                this.on_response(run, now, response);
+                this.on_response(run, local_run, now, response);
             } else {
-                this.host.clone().after(RETRY_PAUSE, move || this.on_response(run, now, response));
+                let host = this.host.clone();
+                host.after(RETRY_PAUSE, move || this.on_response(run, local_run, now, response));
             }
         });
     }
@@ -284,6 +292,7 @@ impl<H: Host> PublishGate<H> {
     fn on_response(
         self: &Arc<Self>,
         run: NodeRun,
+        local_run: Option<NodeRun>,
         asked_at: BootTime,
         response: Result<Reply, PostError>,
     ) {
@@ -292,7 +301,9 @@ impl<H: Host> PublishGate<H> {
         let Some(PublisherState { promise, lanes }) = state.publishers.get_mut(&run) else {
             return;
         };
-        promise.on_response(now, asked_at, response);
+        if promise.local_run == local_run {
+            promise.on_response(now, asked_at, response);
+        }
         for (lane_index, lane) in lanes {
             if !lane.is_releasing {
                 lane.is_releasing = true;
@@ -395,6 +406,7 @@ mod tests {
         pub(crate) fn assume_promise(&self) {
             let mut state = self.state.lock();
             let promise = &mut state.publishers.entry(OTHER).or_default().promise;
+            promise.local_run = Some(HERE);
             promise.ends_at = Some(self.host.boot_time() + Duration::from_hours(1));
         }
     }
@@ -459,6 +471,21 @@ mod tests {
             }
             assert_eq!((node.host.sent(), results.take()), (vec![], vec![Ok(1)]));
         }
+    }
+
+    #[test]
+    fn a_new_run_of_this_node_needs_a_new_promise() {
+        let node = gated_node(1);
+        let results = Results::new();
+        // Without a run, every request for a promise fails, so the publish passes in the end.
+        node.host.has_run.store(false, Ordering::SeqCst);
+        receive(&node, 1, None, "text", &results);
+        (0..20).for_each(|_| node.host.pass_ms(50));
+        assert_eq!(results.take().len(), 1);
+
+        node.host.has_run.store(true, Ordering::SeqCst);
+        receive(&node, 2, None, "text", &results);
+        assert_eq!((node.host.sent(), results.take()), (vec!["rpc"], vec![]));
     }
 
     #[test]
