@@ -123,6 +123,11 @@ func TestMessagesReachTheirAudience(t *testing.T) {
 	fails(t, err, posthorn.ErrGone)
 	equal(t, status.Code(err), codes.NotFound)
 
+	// On a slow machine, an attempt to send a huge message could time out, with an unknown outcome.
+	config := cluster.Config()
+	config.AttemptTimeout = time.Minute
+	config.Timeout = time.Minute
+	broker = dial(t, config)
 	for _, err := range []error{
 		broker.Post(ctx, ben.ConnectionID, 1, posthorn.Ends()),
 		errorOf(broker.Publish(ctx, posthorn.Audience{}, "nobody")),
