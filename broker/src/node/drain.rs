@@ -166,7 +166,9 @@ impl<'a> DrainDriver<'a> {
         let moving = self.engine.hand_over_copies();
         let capacity = self.engine.room_at_successors();
         let local = self.count_local_work();
-        RemainingWork { unsettled: unsettled + local.unsettled, moving, capacity, ..local }
+        // This is counted last, because such a wait begins when its connection ends here.
+        let unsettled = unsettled + local.unsettled + self.engine.awaited_elsewhere();
+        RemainingWork { unsettled, moving, capacity, ..local }
     }
 
     /// Returns the work that remains if nothing has to move to other nodes.

@@ -64,6 +64,11 @@ async fn a_publish_waits_for_a_member_that_a_drain_moves() {
 
     assert_eq!(member.client.closed().await.0, 1012);
     member.client.close().await;
+    // The node must stay until it can respond to the publisher.
+    cluster.await_metric(0, PHASE, 3.0).await;
+    sleep(Duration::from_millis(500)).await;
+    assert!(!cluster.node(0).log().contains("deregistered from the cluster"));
+
     let socket = eventually("the member to resume", || async {
         member.try_reconnect(&cluster, 2).await.ok()
     });

@@ -347,6 +347,11 @@ impl Engine {
         self.disconnects.of_own()
     }
 
+    /// Number of connections that have moved away while a publisher waits for them.
+    pub fn awaited_elsewhere(&self) -> usize {
+        self.delivery.local().awaited_elsewhere()
+    }
+
     /// Whether this node's drain has reached the phase in which its connections must move or end.
     pub fn is_leaving(&self) -> bool {
         self.draining().phase() >= Some(ShutdownPhase::Closing)

@@ -170,7 +170,11 @@ impl<H: Host> LocalConnections<H> {
             budget: budget.clone(),
             registry: Arc::default(),
             receipts: Receipts::new(host, peers),
-            moved_members: Arc::new(MovedMembers { host: host.clone(), peers: peers.clone() }),
+            moved_members: Arc::new(MovedMembers {
+                host: host.clone(),
+                peers: peers.clone(),
+                pending: 0.into(),
+            }),
             replicator: Replicator::new(host, peers, &backlogs, &slices, settings),
             acknowledgements: DeferredAcks::new(host, &paced),
             rounds: Rounds::new(host, &members, &backlogs, settings),
@@ -188,6 +192,11 @@ impl<H: Host> LocalConnections<H> {
             keys: IdempotencyKeys::new(host.now(), settings.key_bytes_max),
             passed_on: AtomicU64::new(0),
         })
+    }
+
+    /// The number of members that have moved away while a publisher waits for them.
+    pub fn awaited_elsewhere(&self) -> usize {
+        self.moved_members.pending.load(Ordering::SeqCst)
     }
 
     /// The number of copies, takeovers or other moves of one kind that may wait for other nodes at

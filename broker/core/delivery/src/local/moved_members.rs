@@ -4,6 +4,7 @@
 //! publisher without waiting for the client. So the former owner asks it to wait now.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use posthorn_types::ids::ConnectionId;
@@ -20,6 +21,8 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct MovedMembers<H: Host> {
     pub(super) host: Arc<H>,
     pub(super) peers: Arc<Peers<H>>,
+    /// The number of waits that have no outcome yet.
+    pub(super) pending: AtomicUsize,
 }
 
 impl<H: Host> MovedMembers<H> {
@@ -30,6 +33,12 @@ impl<H: Host> MovedMembers<H> {
         progress: Progress,
         then: impl Then<bool>,
     ) {
+        self.pending.fetch_add(1, Ordering::SeqCst);
+        let this = self.clone();
+        let then = move |has_reached| {
+            then(has_reached);
+            this.pending.fetch_sub(1, Ordering::SeqCst);
+        };
         self.host.clone().synchronize(None, move |_| {
             let owner = self.host.directory(|directory| directory.holder(directory.entry(id)?));
             let Some(owner) = owner.filter(|run| run.node != self.peers.node()) else {
