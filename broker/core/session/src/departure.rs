@@ -94,10 +94,9 @@ impl<R> Session<R> {
         let outbox = &mut self.queues.outbox;
         let Some(owner) = self.queues.role.owner() else { return };
         if owner.suspended_at.is_none() {
-            // The last message in the outbox covers all that the client has missed.
-            let last = outbox.last();
-            for (progress, caller) in mem::take(&mut owner.early_callers) {
-                out.respond_when(outbox, last, progress, caller);
+            // The outbox now has all that the client has missed.
+            for caller in mem::take(&mut owner.early_callers) {
+                owner.wait_for_outbox(outbox, caller, out);
             }
         }
         if self.delays_departure() && !self.has_waiting_callers() {

@@ -499,3 +499,32 @@ fn a_repeated_post_is_not_written_because_its_first_socket_is_gone() {
     post_and_wait(&mut session, &post, &mut out);
     assert_eq!(responses(&mut out), [("caller", Err(DeliverError::Unknown))]);
 }
+
+#[test]
+fn a_post_that_an_overflow_has_dropped_is_not_reported_as_written() {
+    let now = Instant::now();
+    let post = Post::new(Message::binary(vec![0]));
+    let large = Post::new(Message::binary(vec![0; 20_000]));
+    let topic = Topic { api: "api".into(), stage: "stage".into(), audience: Audience::Everyone };
+    let overflow = |session: &mut Session<Caller>, out: &mut Effects<Caller>| {
+        let queued = session.queue(now, &Outgoing::for_topic(&large, &topic, None), out);
+        assert_eq!(queued, Err(DeliverError::TooSlow));
+    };
+
+    // The post waits for the standby.
+    let (mut session, mut out) = (protected(), Effects::default());
+    post_and_wait(&mut session, &post, &mut out);
+    overflow(&mut session, &mut out);
+    session.on_standby(confirmed(2), &mut out);
+    assert_eq!(responses(&mut out), [("caller", Err(DeliverError::Unknown))]);
+
+    // The post waits for its client to resume.
+    let mut session = reliable();
+    session.queues.role.owner().unwrap().awaits_socket = true;
+    session.suspend(now, &mut out);
+    post_and_wait(&mut session, &post, &mut out);
+    overflow(&mut session, &mut out);
+    session.resume(now);
+    session.take_work(now, true, usize::MAX, &mut out);
+    assert_eq!(responses(&mut out), [("caller", Err(DeliverError::Unknown))]);
+}

@@ -177,7 +177,9 @@ pub(super) fn receipts(facts: &Facts<'_>, findings: &mut Findings) {
         let cannot_answer = |one: &Connection<'_>| one.login.kind == ClientKind::EventStream;
         let is_right = |one| has_it(one) || cannot_answer(one) || one.ended < call.ended;
         if is_answered && !recipients.any(is_right) {
-            findings.add("the client has not read the message that it has answered", &[call.name]);
+            let end = facts.connection_of(call).map_or(NEVER, |one| one.ended);
+            let text = "the client has not read the message that it has answered";
+            findings.add(text, &[call.name, end]);
         }
     }
 }

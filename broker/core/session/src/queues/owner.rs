@@ -313,13 +313,26 @@ impl<R> Owner<R> {
                 }
                 HeldEffect::Response(progress, caller) => {
                     // Effects are released in order, so the caller's message is no longer held.
-                    // Wait for the last message in the outbox, which covers it.
-                    let last = outbox.last();
-                    out.respond_when(outbox, last, progress, caller);
+                    self.wait_for_outbox(outbox, (progress, caller), out);
                     // `Answered` needs a Pong, so the connection's task must send a Ping.
                     out.wakes |= progress == Progress::Answered;
                 }
             }
+        }
+    }
+
+    /// Responds once the last message in the outbox has reached this `progress`. That covers all
+    /// messages that are not held, unless an overflow has dropped them before they got there.
+    pub(crate) fn wait_for_outbox(
+        &self,
+        outbox: &mut Outbox<R>,
+        (progress, caller): (Progress, R),
+        out: &mut Effects<R>,
+    ) {
+        if progress == Progress::Accepted || self.messages.is_recoverable() {
+            out.respond_when(outbox, outbox.last(), progress, caller);
+        } else {
+            out.respond(caller, Err(DeliverError::Unknown));
         }
     }
 
