@@ -467,6 +467,7 @@ impl SimulatedProcess {
         let mut left = self.left();
         if self.shutdown.is_some() {
             left.unsettled += self.delivery.partitions().hand_over();
+            left.unsettled += self.delivery.local().awaited_elsewhere();
             left.moving = self.delivery.leaving().hand_over_copies();
             left.capacity = self.delivery.successors().poll_capacity();
         }

@@ -320,12 +320,15 @@ impl<H: Host> Standbys<H> {
     ) {
         let connection = handle.info.connection;
         debug!(%connection, attempt, has_moved = handle.has_moved(), "a handover has ended");
-        if handle.has_moved()
-            || attempt >= ATTEMPTS_MAX
-            || self.candidates.ranked_for(&handle).is_empty()
-        {
-            then(handle.has_moved());
-            return;
+        if handle.has_moved() {
+            // A publish that has found the copy may still be on its way here. Its publisher would
+            // report this node as unknown if it had left.
+            let stay = self.local.moved_members.clone().count_as_pending(drop);
+            self.flushes.flush(handle.info.endpoint.api_id.clone(), Box::new(stay));
+            return then(true);
+        }
+        if attempt >= ATTEMPTS_MAX || self.candidates.ranked_for(&handle).is_empty() {
+            return then(false);
         }
 
         // A failure may be temporary. For example, the client may have reconnected to the standby,

@@ -126,6 +126,18 @@ fn a_drain_closes_only_as_many_sockets_as_the_other_runs_have_served() {
 }
 
 #[test]
+fn a_drain_stays_until_the_publishes_from_before_a_handover_have_arrived() {
+    let (node, results) = (node(&[HERE, OTHER]), Results::new());
+    let handle = open_protected(&node, 1).remove(0);
+    node.standbys.hand_over(&handle, results.push());
+    handle.with(|session, out| session.on_standby(StandbyEvent::Moved, out));
+    node.host.reply("records", Ok(PeerResponse::Records(Vec::new())));
+    assert_eq!((results.take(), node.local.awaited_elsewhere()), (vec![true], 1));
+    node.host.reply("flush", Ok(PeerResponse::Flush(true)));
+    assert_eq!(node.local.awaited_elsewhere(), 0);
+}
+
+#[test]
 fn no_time_to_return_runs_while_many_returning_clients_wait() {
     let node = node(&[HERE, OTHER]);
     let handle = open(&node, 1, "room");
