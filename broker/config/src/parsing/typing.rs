@@ -26,7 +26,8 @@ pub(super) fn parse_variable(path: &str, text: &str) -> Value {
     let mut is_required = false;
     for name in path.split("__") {
         let section = resolve(&NODE, setting);
-        is_required = section["required"].as_array().is_some_and(|all| all.contains(&name.into()));
+        is_required =
+            section["required"].as_array().is_some_and(|names| names.contains(&name.into()));
         setting = member_schema(section, name);
     }
 

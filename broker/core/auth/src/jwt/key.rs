@@ -33,7 +33,7 @@ impl VerificationKey {
     /// that some issuers write.
     pub fn from_jwk(Jwk { common, algorithm: parameters }: Jwk) -> Option<VerificationKey> {
         if common.public_key_use.is_some_and(|purpose| purpose != PublicKeyUse::Signature)
-            || common.key_operations.is_some_and(|all| !all.contains(&KeyOperations::Verify))
+            || common.key_operations.is_some_and(|uses| !uses.contains(&KeyOperations::Verify))
         {
             return None;
         }

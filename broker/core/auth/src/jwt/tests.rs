@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use super::*;
 
 const KEYS: &str = include_str!("testdata/keys.json");
-/// The same keys in PEM.
+/// The public keys of the set above, in PEM.
 const PUBLIC_KEYS: &str = include_str!("testdata/public_keys.pem");
 const RSA_PKCS1: &str = include_str!("testdata/rsa_pkcs1.pem");
-/// The same keys in certificates, which have an empty subject and are signed with Ed25519.
+/// Certificates of the keys above. They have an empty subject and are signed with Ed25519.
 const CERTIFICATES: &str = include_str!("testdata/certificates.pem");
 /// Tokens signed by PyJWT. Each line has the name of an algorithm, a space and a token.
 const TOKENS: &str = include_str!("testdata/tokens.txt");
