@@ -303,9 +303,12 @@ async fn admit(
         return Err(over_limit(Refused::TooManyOfStage));
     }
 
-    let Some(info) = new_connection_info(&edge.engine, head, stage, origin) else {
+    let Some(mut info) = new_connection_info(&edge.engine, head, stage, origin) else {
         return Err((Refused::NotReady, HttpResponse::message(503, "Service Unavailable")));
     };
+    if address.hub.is_none() {
+        info.connection = info.connection.pinned();
+    }
     match parse_connect_options(&edge.engine, head, address, stage, &info) {
         Ok(options) => Ok((admitted, info, options)),
         Err(message) => {

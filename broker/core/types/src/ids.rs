@@ -53,7 +53,7 @@ pub struct CellId(u8);
 #[error("a cell has a number from 0 to 20")]
 pub struct NotACellId;
 
-/// Identifies a WebSocket connection: at least 122 random bits, never reused.
+/// Identifies a WebSocket connection: at least 98 random bits, never reused.
 ///
 /// Its text is 22 characters of unpadded base64url (RFC 4648 section 5), opaque outside the broker.
 /// It begins with a letter, so that no command line mistakes it for an option. The letter names its
@@ -100,6 +100,20 @@ impl ConnectionId {
         // The first six bits are the first letter. All letters of cell 0 saturate to 0.
         let first_letter = self.0[0] >> 2;
         CellId::new(first_letter.saturating_sub(Self::LAST_LETTER_OF_CELL_0).into())
+    }
+
+    /// Marks the ID of a connection that never moves to another node. Its last three bytes become
+    /// the complement of the three before them.
+    pub fn pinned(self) -> ConnectionId {
+        let ConnectionId(mut bits) = self;
+        [bits[13], bits[14], bits[15]] = [!bits[10], !bits[11], !bits[12]];
+        ConnectionId(bits)
+    }
+
+    /// One of 16 million other IDs has the mark by chance. A streamed post to such a connection can
+    /// be rejected during a move, instead of following it.
+    pub fn is_pinned(self) -> bool {
+        self.pinned() == self
     }
 
     pub const fn as_bytes(&self) -> &[u8; Self::BYTES] {
@@ -278,6 +292,14 @@ mod tests {
             prop_assert_eq!(id.cell(), Some(cell));
             prop_assert_eq!(u128::from_be_bytes(id.0) << 6, u128::from_be_bytes(bits) << 6);
             prop_assert_eq!(number == 0, id == ConnectionId::from_random(bits));
+        }
+
+        #[test]
+        fn a_pinned_id_keeps_its_first_thirteen_bytes(bits: [u8; 16]) {
+            let id = ConnectionId::from_random(bits).pinned();
+            prop_assert!(id.is_pinned());
+            prop_assert_eq!(&id.0[1..13], &bits[1..13]);
+            prop_assert!(!ConnectionId::from_random([bits[0]; 16]).is_pinned());
         }
 
         #[test]

@@ -6,8 +6,8 @@
 //! unknown connection waits for a *barrier*, which *synchronizes* the replica with all that is
 //! committed.
 //!
-//! The connection of a plain client stays at its node. Others can *move*, which [`moves`] handles.
-//! For a connection that never moves, that module only counts the forwarded requests.
+//! The connection of a plain client stays at its node, and its ID says so: it is *pinned*. Others
+//! can *move*, which [`moves`] handles.
 //!
 //! Invariants:
 //!
@@ -101,8 +101,8 @@ enum WaitReason {
 struct ForwardedRequest<H: Host> {
     posts: Arc<Posts<H>>,
     owner: NodeRun,
-    /// Identifies this attempt within the connection's flight.
-    ticket: Ticket,
+    /// Identifies this attempt, if the connection can move.
+    ticket: Option<Ticket>,
     pending: Box<PendingRequest>,
 }
 
@@ -257,21 +257,20 @@ impl<H: Host> Posts<H> {
             Location::Here(handle) if !handle.read(Session::is_reliable) => {
                 self.deliver(&handle, &pending.request, pending.responder);
             }
-            Location::At { owner, .. } => {
-                // The directory does not say whether a connection can move. So each forwarded
-                // request is counted until it has its outcome.
-                let (ticket, pending) = self.enter_flight(Some(owner), pending)?;
-                self.forward(owner, ticket, pending);
-            }
-            location @ (Location::Here(_) | Location::Moving { .. }) => {
-                self.send_to_movable(&location, pending);
-            }
+            // A plain client of another node.
+            Location::At { owner, .. } if id.is_pinned() => self.forward(owner, pending, None),
+            location => self.send_to_movable(&location, pending),
         }
         None
     }
 
     /// Sends a request to the node that owns its connection.
-    fn forward(self: &Arc<Self>, owner: NodeRun, ticket: Ticket, pending: Box<PendingRequest>) {
+    fn forward(
+        self: &Arc<Self>,
+        owner: NodeRun,
+        pending: Box<PendingRequest>,
+        ticket: Option<Ticket>,
+    ) {
         let request = pending.request.clone();
         let lane = request.connection.hash64();
         let timeout = pending.deadline.saturating_duration_since(self.host.now());
@@ -392,7 +391,10 @@ impl<H: Host> ResponseHandler for ForwardedRequest<H> {
             Ok(_) => Err(DeliverError::Unknown),
             Err(error) => Err(self.explain(error)),
         };
-        self.posts.on_outcome(self.ticket, self.pending, outcome);
+        match self.ticket {
+            None => (self.pending.responder)(outcome),
+            Some(ticket) => self.posts.on_outcome(ticket, self.pending, outcome),
+        }
     }
 
     fn explain(&self, error: PostError) -> DeliverError {

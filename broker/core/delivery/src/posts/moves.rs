@@ -5,9 +5,8 @@
 //! `MOVED`. So this node tracks each connection's *flight*: its requests that have no outcome yet.
 //! [`Flights`](crate::posts::flights::Flights) decides which of them are *held*.
 //!
-//! Every forwarded request enters a flight, because the directory does not store the kind of a
-//! client. An entry without a standby proves nothing: the connection can get one and move while a
-//! request is on its way.
+//! A forwarded request enters a flight unless its ID is pinned. The directory cannot decide that:
+//! a connection without a standby can get one, and move while a request is on its way.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,8 +33,7 @@ const RESPONSE_WAIT_MAX: Duration = Duration::from_millis(4500);
 const BACKOFF: Backoff = Backoff::from_millis(1, 8192);
 
 impl<H: Host> Posts<H> {
-    /// Sends or holds a request for a connection that can move, and that is at this node or is
-    /// moving here.
+    /// Sends or holds a request for a connection that can move.
     pub(super) fn send_to_movable(
         self: &Arc<Self>,
         location: &Location<H>,
@@ -114,7 +112,7 @@ impl<H: Host> Posts<H> {
     /// Adds a request to its connection's flight. Returns the request with its ticket if it can go
     /// to `target` now. Otherwise returns `None`: the request is held, or has failed because too
     /// many are held.
-    pub(super) fn enter_flight(
+    fn enter_flight(
         self: &Arc<Self>,
         target: Option<NodeRun>,
         pending: Box<PendingRequest>,
@@ -152,7 +150,7 @@ impl<H: Host> Posts<H> {
                 self.deliver(handle, &request, Box::new(responder));
             }
             Location::At { owner, .. } if !pending.is_from_peer => {
-                self.forward(owner, ticket, pending);
+                self.forward(owner, pending, Some(ticket));
             }
             // The connection cannot take the request now, or a peer's request would need a second
             // hop. Treat that like an owner's rejection.

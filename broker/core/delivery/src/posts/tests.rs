@@ -117,6 +117,19 @@ fn a_former_owner_that_has_left_the_cluster_can_still_accept_a_post() {
     assert_eq!(first.take(), [None]);
 }
 
+#[test]
+fn a_request_for_a_pinned_connection_enters_no_flight() {
+    let (node, results) = (node(&[HERE, OTHER]), Results::new());
+    let connection = info(1).connection.pinned();
+    node.host.commit_other(DirectoryChange::Opened(connection, info(1).encode().into()));
+    let request = ConnectionRequest { connection, command: Command::Get };
+    let responder = results.map(CommandOutcome::err);
+    node.posts.send(request, Scope::everyone(), node.host.deadline(), responder);
+    assert_eq!(node.posts.len(), 0);
+    node.host.reply("connection", Ok(PeerResponse::Connection(Ok(CommandResult::Done))));
+    assert_eq!(results.take(), [None]);
+}
+
 /// Sends a `Get` command for connection 1. The result is its error, if it has one.
 fn get(posts: &Arc<Posts<TestHost>>) -> Results<Option<DeliverError>> {
     let request = ConnectionRequest { connection: info(1).connection, command: Command::Get };

@@ -150,7 +150,11 @@ impl World {
                     || ClientKind::from_id(*id) == ClientKind::TwoCopies
             };
             let mut ids = std::iter::repeat_with(|| ConnectionId::from_random(self.chance.bits()));
-            let id = ids.find(is_wanted).expect("they never end");
+            let mut id = ids.find(is_wanted).expect("they never end");
+            // The plain clients of a hub are not pinned.
+            if ClientKind::from_id(id) == ClientKind::Plain && id.as_bytes()[3] >= 64 {
+                id = id.pinned();
+            }
             process.open(id, run, HandshakeInputs::for_client(id))
         } else if let Some(id) = self.chance.pick(&ids)
             && self.chance.one_in(20)
