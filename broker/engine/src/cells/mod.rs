@@ -1,16 +1,18 @@
-//! Keeps the links to other cells, and sends calls there.
+//! Forwards backends' calls to other cells. A *cell* is one of several clusters that serve the same
+//! APIs, for example one in each region.
 //!
-//! A *cell* is one of several clusters that serve the same APIs. The first letter of a connection's
-//! ID names its cell. A *link* is a gRPC stream to another cell's API listener. That cell performs
-//! the call, and never forwards it again.
+//! A backend may call any cell. Suppose it posts at cell 0 to a client of cell 1. The first letter
+//! of the connection's ID names cell 1. So this node sends the call over a *link*: a gRPC stream to
+//! the API listener of cell 1. That cell performs the call, and never forwards it again.
 //!
-//! Each other cell has a *main link*, for the calls to single connections. Each API has a further
-//! link to it, for the calls to groups and users of a *stage* (one instance of the API, such as
-//! `chat/prod`).
+//! This node has a *main link* to each other cell, for calls to single connections. Each API's
+//! calls to groups and users take a separate link, so that a busy API delays no other call.
 //!
-//! The operator marks a cell that no longer exists as *retired*. A cell is *absent* once no call
-//! has succeeded there for a few seconds (see `core/delivery/cells/calls/liveness`). Most publishes
-//! then skip it.
+//! A cell that does not respond may be in one of two states:
+//!
+//! * *Absent*: no call has succeeded there for a few seconds, so most publishes skip it (see
+//!   `core/delivery/cells/calls/liveness`). It may come back, and may still have its clients.
+//! * *Retired*: the operator has stated in the settings that it no longer exists.
 //!
 //! Invariants:
 //!
@@ -92,7 +94,7 @@ pub struct Cells {
     stages: CurrentStages,
 }
 
-/// The section `cell`, with its files loaded.
+/// The section `cell` of the node's settings, with the files that it names loaded.
 pub struct CellSetup {
     pub settings: Arc<CellSettings>,
     pub tls: Arc<BackendTls>,
@@ -157,8 +159,8 @@ impl Cells {
         Some(self.active_others.load(Ordering::Relaxed)).filter(|count| *count > 0)
     }
 
-    /// Returns the number of cells that a stage's calls for groups and users do not reach. `None`
-    /// if the calls reach all cells.
+    /// Returns the number of cells that the calls for groups and users of a stage, such as
+    /// `chat/prod`, do not reach. `None` if the calls reach all cells.
     pub fn unreached(&self, api: &str, stage: &str) -> Option<u32> {
         let others = self.others()?;
         if self.is_spanned_by(api, stage) { None } else { Some(others) }

@@ -1,12 +1,13 @@
-//! Serves the publishes whose caller waits for the *arrival* of the message, which means that a
-//! client has acknowledged it.
+//! Lets a backend that publishes to a user wait for the message's *arrival*: one of the user's
+//! clients has acknowledged it. The client may be in this *cell* (cluster) or in a linked one.
 //!
-//! The client may be in this *cell* (cluster) or in a linked one. This file limits the number of
-//! waiting publishes, and responds to them in time. `Receipts`, in the delivery core, decides
-//! whether a message has arrived.
+//! A publish with `arrival_wait_ms` calls `Arrivals::reserve`, publishes the message, and then
+//! waits in `ArrivalWait::finish`. This file limits the number of these waits, and ends them in
+//! time. `Receipts`, in the delivery core, decides whether a message has arrived.
 //!
-//! A wait has three points in time. The caller asks to wait `until` some time, and gives up at its
-//! `deadline`. The response is due at `respond_at`, shortly before that deadline.
+//! For example, a backend asks to wait for 10 s (`until`), but its call times out after 3 s
+//! (`deadline`). Without an acknowledgement, the wait ends after 2.75 s (`respond_at`). So the
+//! backend still learns that the publish has succeeded, instead of getting a timeout.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -90,7 +91,8 @@ impl ArrivalWait {
         Reached { has_arrived: arrival == Arrival::Arrived, ..published }
     }
 
-    /// Waits only for the clients of this cell, and updates no metrics.
+    /// Waits only for the clients of this cell, and updates no metrics. This is also called when
+    /// another cell asks about a publish that a backend has made there.
     pub async fn wait(self, published: &Reached, deadline: Instant) -> Arrival {
         let ArrivalWait { arrivals, until, permit, .. } = self;
         let respond_at = with_margin(deadline);

@@ -1,12 +1,16 @@
-//! Resolves a backend's *address* to *stages* (instances of APIs, such as `chat/prod`). The address
-//! is the request's host and the path before `/@connections`.
+//! Finds the stage that a backend's call is for. A *stage* is an instance of an API.
 //!
-//! A *short* address, such as `/prod`, names a stage without its API. It is *shared* if several
-//! APIs have a stage of that name.
+//! The call's *address* is its host and the path before `/@connections`. With two APIs, `chat` and
+//! `game`, that both have a stage `prod`:
+//!
+//! * `/chat/prod` is a *full* address. It means one stage.
+//! * `/prod` is *short*, because it omits the API. It is also *shared*, because it has several
+//!   *candidates*: `chat/prod` and `game/prod`. A call for one connection chooses by that
+//!   connection. A call for a group or a user chooses with `stage_for_topics`.
 //!
 //! An address must mean the same at every node, although nodes get new stages at different times.
-//! So it is first resolved among all stages that may exist. Only then does this node check whether
-//! it serves the result. If it does not, the error is temporary.
+//! So the candidates include stages that this node does not *serve* (has not loaded). A call for
+//! such a stage gets a temporary error, so that the backend tries again.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -39,10 +43,10 @@ impl<'a> BackendAddress<'a> {
         BackendAddress { engine, known, host, path, candidates }
     }
 
-    /// Lets an address without a path mean each stage at its host for which the caller has a
-    /// permission. That is only right for a call whose connection ID selects the stage.
+    /// Lets `/@connections/{id}`, with no stage before it, mean each stage at the host for which
+    /// the caller has a permission. Use this only if a connection ID then selects the stage.
     ///
-    /// Functions for API Gateway leave out the stage at every host except Amazon's own.
+    /// Lambda functions written for API Gateway may add the stage only at Amazon's own hosts.
     pub(super) fn widen_if_empty(&mut self, caller: &Caller) {
         if !self.is_empty() {
             return;
@@ -92,7 +96,8 @@ impl<'a> BackendAddress<'a> {
         if self.is_short() {
             self.known.check_complete()?;
         }
-        // A message that may be meant for the default API must not reach another one.
+        // If the default API is `chat` and lacks `prod`, a message to `/prod` may still be meant
+        // for `chat`. It must not reach `game/prod`.
         let stages = &self.known.stages;
         if let Some(Target { api, stage }) =
             stages.addresses.absent_default_stage(self.host, self.path)
@@ -106,10 +111,10 @@ impl<'a> BackendAddress<'a> {
 
     /// Chooses among the stages for which the caller has a permission, by rank:
     ///
-    /// 1. The stage of the default API.
+    /// 1. The stage of the default API, which clients reach without naming the API.
     /// 2. A stage from a configuration file, so that an API that is deployed later does not take
     ///    over the address.
-    /// 3. A stage of a deployed API.
+    /// 3. A stage of an API that was deployed to the running cluster.
     ///
     /// But if a deployed API had the stage's name first, a file must not take its messages either.
     /// Ranks 2 and 3 are then equal. Returns `None` for a tie, or if this node lacks the stage.

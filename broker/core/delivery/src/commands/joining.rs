@@ -1,12 +1,18 @@
 //! Joins a new connection to its user and its groups, during its handshake.
 //!
-//! That has two steps. First the connection joins the *audiences* (its user, groups and stage) that
-//! its credentials name. Then the backend's `$connect` route may name another user and further
-//! groups. An audience together with its stage (one instance of an API) is a *topic*. A topic may
-//! store its messages in a *history*, in which each member has a *position*.
+//! For example, a client's token names the user `alice`, and the backend's reply to `$connect` adds
+//! the group `room-1`. `begin` joins `alice` before `$connect` is called, and `finish` joins
+//! `room-1` afterwards. The reply may also replace the user.
 //!
-//! Other nodes learn of joins from the *directory*, the cluster's replicated list of connections.
-//! Committing a change to it takes time, so they may also be notified directly.
+//! A user, a group or a whole stage (such as `chat/prod`) is an *audience*. Together with its stage
+//! it is a *topic*, to which backends publish. A topic may store its messages in a *history*. A
+//! member's *position* says where it reads on in that history.
+//!
+//! A publish at another node reaches the connection only if that node knows of the join. So joins
+//! are written to the *directory*, the cluster's replicated list of connections. That commit is
+//! slow, so `finish` may notify the other nodes directly instead of waiting (see `early_joins`).
+//!
+//! Invariants:
 //!
 //! * A join succeeds once every later message reaches the connection, and the connection has a
 //!   position in each history.
@@ -69,8 +75,8 @@ pub struct ConnectGrant {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IncompleteJoin {
     pub error: DeliverError,
-    /// Whether the client must be rejected, because it could miss messages without being notified:
-    /// those of a history, or of a group beyond the limit.
+    /// Whether the client must be rejected, because it could miss messages without noticing. That
+    /// is so if it reads a history, or if it has too many groups to join them all.
     pub is_fatal: bool,
 }
 

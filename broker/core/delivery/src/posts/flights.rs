@@ -1,19 +1,21 @@
 //! Keeps this node's requests for a connection in order while the connection moves to another node.
 //!
-//! During a move, the former owner rejects requests, and they must be sent again to the new owner.
-//! A later request that went straight to the new owner would overtake them.
+//! For example, a connection moves from node A to node B while post 1 is on its way to A. A rejects
+//! the post, so it must be sent again, to B. If post 2 went straight to B, it would arrive first.
+//! So post 2 waits here until A has responded. Then both go to B, in order.
 //!
-//! So this file tracks each connection's *flight*: its requests that have no outcome yet. Each is
-//! either *sent*, and awaits its response, or is *held* here. All sent requests of a flight have
-//! gone to one [`NodeRun`]. A request is held if:
+//! A connection's *flight* is its requests that have no outcome yet. Each is either *sent*, and
+//! awaits its response, or is *held* here. All sent requests of a flight have gone to one *run*
+//! ([`NodeRun`]): a node, from its join until it leaves or fails. A request is held if:
 //!
-//! * it is for another run, and the sent requests still lack responses,
+//! * its target is not known yet, or is not the run that has the sent requests,
 //! * it was rejected because of a move, or
 //! * an earlier request is held.
 //!
-//! A flight with held requests is *blocked*. One caller retries it, with `Flights::begin_retry` and
-//! `Flights::next_retry_step`, until no request is held. If the run of the sent requests is lost,
-//! the retry *gives them up*: it no longer waits for their responses.
+//! This file only keeps the state, and `moves` does the sending. It calls `enter` for a new
+//! request, and `on_outcome` for its response. A flight with held requests is *blocked*. One caller
+//! then repeats `begin_retry` and `next_retry_step` until no request is held. If A may never
+//! respond, `begin_retry` *gives up* the sent requests: the held ones no longer wait for them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,6 +23,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::sync::{Mutex, MutexGuard};
 
+/// The flights are split by connection ID into this many *shards*, each with its own lock.
 const SHARDS: usize = 64;
 /// The most held requests in one shard. Rejected requests are held even beyond this limit, because
 /// the channels between nodes already limit the number of sent requests.
@@ -46,13 +49,13 @@ struct Shard<T> {
 struct Flight<T> {
     /// The run to which the sent requests have gone.
     target: Option<NodeRun>,
-    /// The generation of the sent requests, which their tickets repeat. It changes when they are
-    /// given up, so that their late responses can be recognized.
+    /// Each sent request has this number in its `Ticket`. It changes when the sent requests are
+    /// given up. So a response whose ticket has another number is for a request that was given up.
     generation: u64,
     /// The number of sent requests that await their response.
     sent_count: usize,
-    /// The number of the last request that may have had an effect. No earlier request may be sent
-    /// again, because it would arrive out of order.
+    /// The number of the last request that may have had an effect. If post 2 was delivered, a
+    /// rejected post 1 must fail instead of being sent again, because it would arrive out of order.
     last_effect: u64,
     /// Whether a request has been rejected because of a move. Nothing is sent until
     /// `Flights::begin_retry` finds that no sent request awaits its response, and resets this.

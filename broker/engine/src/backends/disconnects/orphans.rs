@@ -1,7 +1,13 @@
-//! Queues the `$disconnect` calls for *orphans*: the connections of a dead [`NodeRun`]. The
-//! directory assigns each orphan to one living run, its *successor*, which makes the call.
+//! Queues the `$disconnect` calls that a failed node can no longer make for its connections.
 //!
-//! An orphan that its standby takes over has not ended, so it gets no call.
+//! For example, node A crashes with 1,000 clients. The leader evicts A's *run* ([`NodeRun`]), which
+//! is its time in the cluster since it joined. The 1,000 connections are now *orphans*: they are
+//! still in the *directory*, the replicated list of connections, but their owner is dead. Every
+//! node scans the directory, and computes the same *successor* for each orphan: the living run that
+//! makes the call. So the nodes share the calls without exchanging messages.
+//!
+//! A connection may have a *standby*: another node that keeps a copy of it. If the standby takes
+//! the orphan over, the connection has not ended, and gets no call.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -19,7 +25,8 @@ use tracing::info;
 use crate::backends::disconnects::{DisconnectRetrier, PendingDisconnect};
 use crate::backends::facts::ClientFacts;
 
-/// How often to check for orphans that an earlier scan has left for later.
+/// How often to scan again for orphans that were left for later: those that did not fit into the
+/// backlog of pending calls, and those that this node may still take over as their standby.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl DisconnectRetrier {
