@@ -306,9 +306,8 @@ async fn admit(
     let Some(mut info) = new_connection_info(&edge.engine, head, stage, origin) else {
         return Err((Refused::NotReady, HttpResponse::message(503, "Service Unavailable")));
     };
-    if address.hub.is_none() {
-        info.connection = info.connection.pinned();
-    }
+    // Only the connections of hubs can move.
+    info.connection = info.connection.with_pin(address.hub.is_none());
     match parse_connect_options(&edge.engine, head, address, stage, &info) {
         Ok(options) => Ok((admitted, info, options)),
         Err(message) => {

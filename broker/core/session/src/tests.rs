@@ -237,7 +237,15 @@ fn a_pong_from_before_a_swap_answers_no_later_message() {
     assert_eq!(outbox.wait(position, Progress::Answered, "post"), None);
     outbox.take(Instant::now());
     assert_eq!(outbox.poll_ping(), Some(8));
-    assert_eq!([1, 7, 8].map(|old| outbox.on_pong(old)), [None, None, Some(vec!["post"])]);
+    assert_eq!([7, 8].map(|old| outbox.on_pong(old)), [Some(vec![]), Some(vec!["post"])]);
+}
+
+#[test]
+fn a_message_from_before_a_swap_needs_a_pong_too() {
+    let mut outbox = posthorn_types::queues::outbox::Outbox::after(7);
+    assert_eq!(outbox.wait(7, Progress::Answered, "retry"), None);
+    assert_eq!(outbox.poll_ping(), Some(7));
+    assert_eq!(outbox.on_pong(7), Some(vec!["retry"]));
 }
 
 #[test]
@@ -505,9 +513,8 @@ fn a_post_that_an_overflow_has_dropped_is_not_reported_as_written() {
     let now = Instant::now();
     let post = Post::new(Message::binary(vec![0]));
     let large = Post::new(Message::binary(vec![0; 20_000]));
-    let topic = Topic { api: "api".into(), stage: "stage".into(), audience: Audience::Everyone };
     let overflow = |session: &mut Session<Caller>, out: &mut Effects<Caller>| {
-        let queued = session.queue(now, &Outgoing::for_topic(&large, &topic, None), out);
+        let queued = session.queue(now, &Outgoing::reply(&large), out);
         assert_eq!(queued, Err(DeliverError::TooSlow));
     };
 

@@ -102,18 +102,21 @@ impl ConnectionId {
         CellId::new(first_letter.saturating_sub(Self::LAST_LETTER_OF_CELL_0).into())
     }
 
-    /// Marks the ID of a connection that never moves to another node. Its last three bytes become
-    /// the complement of the three before them.
-    pub fn pinned(self) -> ConnectionId {
+    /// Marks whether the connection never moves to another node. The last three bytes of a pinned
+    /// ID are the complement of the three before them. Only so long a mark is rare among the IDs of
+    /// 0.9.0, whose bytes are all random.
+    pub fn with_pin(self, is_pinned: bool) -> ConnectionId {
         let ConnectionId(mut bits) = self;
-        [bits[13], bits[14], bits[15]] = [!bits[10], !bits[11], !bits[12]];
+        if is_pinned {
+            [bits[13], bits[14], bits[15]] = [!bits[10], !bits[11], !bits[12]];
+        } else if self.is_pinned() {
+            bits[15] ^= 1;
+        }
         ConnectionId(bits)
     }
 
-    /// One of 16 million other IDs has the mark by chance. A streamed post to such a connection can
-    /// be rejected during a move, instead of following it.
     pub fn is_pinned(self) -> bool {
-        self.pinned() == self
+        self.with_pin(true) == self
     }
 
     pub const fn as_bytes(&self) -> &[u8; Self::BYTES] {
@@ -296,8 +299,8 @@ mod tests {
 
         #[test]
         fn a_pinned_id_keeps_its_first_thirteen_bytes(bits: [u8; 16]) {
-            let id = ConnectionId::from_random(bits).pinned();
-            prop_assert!(id.is_pinned());
+            let id = ConnectionId::from_random(bits).with_pin(true);
+            prop_assert!(id.is_pinned() && !id.with_pin(false).is_pinned());
             prop_assert_eq!(&id.0[1..13], &bits[1..13]);
             prop_assert!(!ConnectionId::from_random([bits[0]; 16]).is_pinned());
         }

@@ -347,7 +347,7 @@ impl Engine {
         self.disconnects.of_own()
     }
 
-    /// Number of connections that have moved away while a publisher may wait for them.
+    /// Number of connections that have moved away while a publisher waits for them.
     pub fn awaited_elsewhere(&self) -> usize {
         self.delivery.local().awaited_elsewhere()
     }

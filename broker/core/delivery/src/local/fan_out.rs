@@ -363,7 +363,8 @@ impl<H: Host> FanOutSlice<'_, H> {
         let counted_id = self.id_for_counting(handle, session);
         // The outcome is known at once if the publisher only waits until the message is queued, or
         // if the connection has ended.
-        if progress == Progress::Accepted || session.is_over() {
+        let has_moved = session.has_moved();
+        if progress == Progress::Accepted || (session.is_over() && !has_moved) {
             let no_responder = None;
             let outcome = if is_skipped_repetition {
                 Ok(())
@@ -389,10 +390,11 @@ impl<H: Host> FanOutSlice<'_, H> {
         let responder = Box::new(move |outcome: CommandOutcome| match outcome {
             Err(DeliverError::MOVED) => moved_members.wait(id, progress, move |has_reached| {
                 tally.add(|PendingResponse { reached, .. }| {
-                    if has_reached {
-                        count_outcome(reached, counted_id, Ok(()));
-                    } else {
+                    // A member that had moved before is usually counted by its new owner.
+                    if !has_reached {
                         reached.nodes_unknown = 1;
+                    } else if !has_moved {
+                        count_outcome(reached, counted_id, Ok(()));
                     }
                 });
             }),
@@ -405,7 +407,9 @@ impl<H: Host> FanOutSlice<'_, H> {
             || outgoing
                 .publication
                 .is_some_and(|id| is_near_swap && swap::has_message(now, session, id));
-        if needs_no_queueing {
+        if has_moved {
+            out.respond(responder, Err(DeliverError::MOVED));
+        } else if needs_no_queueing {
             // Wait for the last message in the queue instead. It is this message, or a later one.
             session.wait(session.last_queued(), progress, responder, out);
         } else {

@@ -194,7 +194,7 @@ impl<H: Host> LocalConnections<H> {
         })
     }
 
-    /// The number of members that have moved away while a publisher may wait for them.
+    /// The number of members that have moved away while a publisher waits for them.
     pub fn awaited_elsewhere(&self) -> usize {
         self.moved_members.pending.load(Ordering::SeqCst)
     }

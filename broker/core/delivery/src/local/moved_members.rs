@@ -26,15 +26,6 @@ pub(crate) struct MovedMembers<H: Host> {
 }
 
 impl<H: Host> MovedMembers<H> {
-    /// Wraps a callback, so that a drain waits until it has been called.
-    pub(crate) fn count_as_pending(self: Arc<Self>, then: impl Then<bool>) -> impl Then<bool> {
-        self.pending.fetch_add(1, Ordering::SeqCst);
-        move |result| {
-            then(result);
-            self.pending.fetch_sub(1, Ordering::SeqCst);
-        }
-    }
-
     /// Calls `then` with whether all messages for the client so far have reached `progress`.
     pub(crate) fn wait(
         self: Arc<Self>,
@@ -42,7 +33,12 @@ impl<H: Host> MovedMembers<H> {
         progress: Progress,
         then: impl Then<bool>,
     ) {
-        let then = self.clone().count_as_pending(then);
+        self.pending.fetch_add(1, Ordering::SeqCst);
+        let this = self.clone();
+        let then = move |has_reached| {
+            then(has_reached);
+            this.pending.fetch_sub(1, Ordering::SeqCst);
+        };
         self.host.clone().synchronize(None, move |_| {
             let owner = self.host.directory(|directory| directory.holder(directory.entry(id)?));
             let Some(owner) = owner.filter(|run| run.node != self.peers.node()) else {

@@ -120,7 +120,7 @@ fn a_former_owner_that_has_left_the_cluster_can_still_accept_a_post() {
 #[test]
 fn a_request_for_a_pinned_connection_enters_no_flight() {
     let (node, results) = (node(&[HERE, OTHER]), Results::new());
-    let connection = info(1).connection.pinned();
+    let connection = info(1).connection.with_pin(true);
     node.host.commit_other(DirectoryChange::Opened(connection, info(1).encode().into()));
     let request = ConnectionRequest { connection, command: Command::Get };
     let responder = results.map(CommandOutcome::err);

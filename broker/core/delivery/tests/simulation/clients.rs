@@ -153,7 +153,7 @@ impl World {
             let mut id = ids.find(is_wanted).expect("they never end");
             // The plain clients of a hub are not pinned.
             if ClientKind::from_id(id) == ClientKind::Plain && id.as_bytes()[3] >= 64 {
-                id = id.pinned();
+                id = id.with_pin(true);
             }
             process.open(id, run, HandshakeInputs::for_client(id))
         } else if let Some(id) = self.chance.pick(&ids)

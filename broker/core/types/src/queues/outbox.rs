@@ -133,7 +133,7 @@ impl<T> Outbox<T> {
     /// Creates an empty outbox that continues the positions of another one for the same socket.
     /// This is needed when the connection moves to another node, and the client keeps its socket.
     pub fn after(last: OutboxPosition) -> Outbox<T> {
-        Outbox { accepted: last, written: last, answered: last, ..Outbox::default() }
+        Outbox { accepted: last, written: last, ..Outbox::default() }
     }
 
     /// Whether a message of this size would be accepted.

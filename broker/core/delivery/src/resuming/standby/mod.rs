@@ -321,11 +321,10 @@ impl<H: Host> Standbys<H> {
         let connection = handle.info.connection;
         debug!(%connection, attempt, has_moved = handle.has_moved(), "a handover has ended");
         if handle.has_moved() {
-            // A publish that has found the copy may still be on its way here. Its publisher would
-            // report this node as unknown if it had left.
-            let stay = self.local.moved_members.clone().count_as_pending(drop);
-            self.flushes.flush(handle.info.endpoint.api_id.clone(), Box::new(stay));
-            return then(true);
+            // A publish that has found the copy may still be on its way here. If its publisher waits
+            // for the client, only this node can pass that wait on.
+            let api = handle.info.endpoint.api_id.clone();
+            return self.flushes.flush(api, Box::new(|_| then(true)));
         }
         if attempt >= ATTEMPTS_MAX || self.candidates.ranked_for(&handle).is_empty() {
             return then(false);

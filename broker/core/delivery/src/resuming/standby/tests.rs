@@ -6,7 +6,10 @@ use posthorn_session::profile::Profile;
 use posthorn_session::record::NumberedRecord;
 use posthorn_types::message::command::{AudienceRequest, Command, ConnectionRequest};
 use posthorn_types::message::outcome::{CommandOutcome, PostError};
+use posthorn_types::message::post::Post;
 use posthorn_types::message::topic::Audience;
+use posthorn_types::message::websocket::Message;
+use posthorn_types::queues::outbox::Progress;
 
 use super::*;
 use crate::request::PeerResponse;
@@ -132,9 +135,14 @@ fn a_drain_stays_until_the_publishes_from_before_a_handover_have_arrived() {
     node.standbys.hand_over(&handle, results.push());
     handle.with(|session, out| session.on_standby(StandbyEvent::Moved, out));
     node.host.reply("records", Ok(PeerResponse::Records(Vec::new())));
-    assert_eq!((results.take(), node.local.awaited_elsewhere()), (vec![true], 1));
+    assert!(results.take().is_empty());
+
+    let post = Post { progress: Progress::Answered, ..Post::new(Message::text("late")) };
+    let late = AudienceRequest::new(group("room"), Command::Post(post.into()));
+    receive_request(&node, 1, None, late, &Results::new());
+    assert_eq!(node.local.awaited_elsewhere(), 1, "the publish waits for the member");
     node.host.reply("flush", Ok(PeerResponse::Flush(true)));
-    assert_eq!(node.local.awaited_elsewhere(), 0);
+    assert_eq!(results.take(), [true]);
 }
 
 #[test]
