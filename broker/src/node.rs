@@ -252,17 +252,9 @@ impl Node {
     /// Serves until a drain is requested, then shuts down gracefully. `hangups` changes with each
     /// SIGHUP.
     pub async fn run(self, hangups: watch::Receiver<()>) -> Result<(), NodeError> {
-        let Node {
-            config,
-            listeners,
-            descriptor_shares: shares,
-            exporter,
-            fabric,
-            engine,
-            started_consensus: started,
-            listening,
-            ..
-        } = self;
+        let Node { config, listening, listeners, exporter, fabric, engine, .. } = self;
+        let shares = self.descriptor_shares;
+        let started = self.started_consensus;
         let digest = &config.definitions.digest;
         info!(node = %config.node.id, ?listening, ?shares, %digest, "started");
         let Listeners { edge: edge_listener, api: api_listener, admin: admin_listener } = listeners;

@@ -148,10 +148,9 @@ impl AcceptedClient {
     /// it would get the publishes that exclude it by that tag.
     fn check_tags(&self) -> Result<(), ClientRejection> {
         let Some(tags) = self.context(TAGS) else { return Ok(()) };
-        match Tags::parse(tags) {
-            Ok(_) => Ok(()),
-            Err(error) => Err(ClientRejection::bad_parameter(format!("Invalid {TAGS}: {error}"))),
-        }
+        Tags::parse(tags)
+            .map(drop)
+            .map_err(|error| ClientRejection::bad_parameter(format!("Invalid {TAGS}: {error}")))
     }
 
     /// Returns the value with this key in the authorizer's context.

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// A cheap handle to start the drain and to follow its progress.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Draining {
     begun: CancellationToken,
     /// Set if all other nodes stop, too.
@@ -30,18 +30,6 @@ pub struct DrainProgress {
     pub left: RemainingWork,
     /// The latest time at which the node leaves.
     pub ends_by: Instant,
-}
-
-impl Default for Draining {
-    fn default() -> Draining {
-        Draining {
-            begun: CancellationToken::new(),
-            ends_cluster: CancellationToken::new(),
-            closing: CancellationToken::new(),
-            leaving: CancellationToken::new(),
-            progress: watch::Sender::new(None),
-        }
-    }
 }
 
 impl Draining {

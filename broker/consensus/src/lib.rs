@@ -474,16 +474,7 @@ impl StartedConsensus {
     ) -> mpsc::Receiver<FenceRequest> {
         let StartedConsensus { consensus, seeds, fences, tasks: parts, .. } = self;
         let BackgroundTasks { bootstrap, join_loop, leadership, members, holder, .. } = parts;
-        let BackgroundTasks {
-            versions,
-            compaction,
-            log_guard,
-            lifecycle_events,
-            failure_sender: failed,
-            store,
-            metrics,
-            ..
-        } = parts;
+        let BackgroundTasks { versions, compaction, log_guard, store, metrics, .. } = parts;
         let spawn = |task: futures_util::future::BoxFuture<'static, ()>| {
             let stop = stop.clone();
             tasks.spawn(async move { stop.run_until_cancelled(task).await });
@@ -514,6 +505,7 @@ impl StartedConsensus {
         spawn(Box::pin(log_guard.clone().save_commits()));
 
         // The last task runs everything that can fail for good, and reports the first failure.
+        let BackgroundTasks { lifecycle_events, failure_sender: failed, .. } = parts;
         let lifecycle_sender = consensus.lifecycle_events.clone();
         let raft = consensus.raft.clone();
         spawn(Box::pin(async move {

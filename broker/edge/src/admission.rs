@@ -212,11 +212,9 @@ impl ListenerAdmission {
         // `extra`.
         let has_only_overflow_permit = permits.exceeded.take().is_some();
         if has_only_overflow_permit {
-            let socket = match self.acquire_socket(&self.sockets, Some(client)) {
-                Ok(socket) => socket,
-                Err(_) => self.acquire_socket(&self.extra, Some(client))?,
-            };
-            permits.socket = Some(socket);
+            let acquire_from = |pool| self.acquire_socket(pool, Some(client));
+            permits.socket =
+                Some(acquire_from(&self.sockets).or_else(|_| acquire_from(&self.extra))?);
         }
         Ok(())
     }

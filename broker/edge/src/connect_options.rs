@@ -88,10 +88,8 @@ pub(super) fn parse_connect_options(
         .map_err(|_| "history_after: must be at most 100 positions between commas")?;
     after.extend(from_url);
 
-    let last = match query.last("history_last") {
-        Some(count) => Some(count.parse().map_err(|_| "history_last: must be a number")?),
-        None => None,
-    };
+    let last = query.last("history_last").map(str::parse).transpose();
+    let last = last.map_err(|_| "history_last: must be a number")?;
     Ok(ConnectOptions { encoding, replay: Replay { after, last } })
 }
 

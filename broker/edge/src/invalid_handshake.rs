@@ -70,13 +70,9 @@ impl<'a> PartialHead<'a> {
         let url = lines.next()?.split(' ').nth(1)?;
         let (path, query) = url.split_once('?').unwrap_or((url, ""));
 
-        let mut headers = Headers::new();
-        for line in lines.take(HEADERS_MAX) {
-            if let Some((name, value)) = line.split_once(':') {
-                headers.push((name.to_owned(), value.trim().to_owned()));
-            }
-        }
-        Some(PartialHead { path, query, headers })
+        let pairs = lines.take(HEADERS_MAX).filter_map(|line| line.split_once(':'));
+        let headers = pairs.map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
+        Some(PartialHead { path, query, headers: headers.collect() })
     }
 
     /// Whether the client wants a WebSocket.

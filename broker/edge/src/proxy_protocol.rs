@@ -100,21 +100,15 @@ fn parse(header: &[u8], proxy: Peer) -> Option<Peer> {
 }
 
 fn ipv4_client(addresses: v2::IPv4, is_secure: bool) -> Peer {
-    Peer {
-        address: SocketAddr::from((addresses.source_address, addresses.source_port)),
-        local: SocketAddr::from((addresses.destination_address, addresses.destination_port)),
-        is_secure,
-        may_have_proxy_headers: true,
-    }
+    let address = SocketAddr::from((addresses.source_address, addresses.source_port));
+    let local = SocketAddr::from((addresses.destination_address, addresses.destination_port));
+    Peer { address, local, is_secure, may_have_proxy_headers: true }
 }
 
 fn ipv6_client(addresses: v2::IPv6, is_secure: bool) -> Peer {
-    Peer {
-        address: SocketAddr::from((addresses.source_address, addresses.source_port)),
-        local: SocketAddr::from((addresses.destination_address, addresses.destination_port)),
-        is_secure,
-        may_have_proxy_headers: true,
-    }
+    let address = SocketAddr::from((addresses.source_address, addresses.source_port));
+    let local = SocketAddr::from((addresses.destination_address, addresses.destination_port));
+    Peer { address, local, is_secure, may_have_proxy_headers: true }
 }
 
 /// Returns the peer for a header that names no client. It has the proxy's addresses, and its

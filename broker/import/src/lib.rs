@@ -244,7 +244,7 @@ pub fn convert(files: &[InputFile]) -> Result<Conversion, ImportError> {
     api_ids::make_deployable(&mut resources, &mut notes);
     make_keys_unique_and_check_api_ids(&mut resources, &mut notes);
 
-    let mut parameters = Parameters::new();
+    let mut parameters = Parameters::default();
     for (name, parameter) in files.iter().flat_map(|file| file.parameters.iter()) {
         parameters.insert(name, parameter.clone());
     }
@@ -366,7 +366,7 @@ pub fn parameters_of_stack(text: &str) -> Result<Parameters, String> {
         .and_then(Value::as_array)
         .ok_or("is not the output of `aws cloudformation describe-stack-resources`")?;
 
-    let mut parameters = Parameters::new();
+    let mut parameters = Parameters::default();
     for resource in resources {
         let text = |name: &str| resource[name].as_str();
         if let (Some(id), Some(name)) = (text("LogicalResourceId"), text("PhysicalResourceId")) {

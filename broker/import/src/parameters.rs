@@ -20,10 +20,6 @@ pub struct Parameter {
 }
 
 impl Parameters {
-    pub fn new() -> Parameters {
-        Parameters::default()
-    }
-
     /// Adds a value, or replaces the one with this name.
     pub fn insert(&mut self, name: &str, parameter: Parameter) {
         self.0.insert(name.to_owned(), parameter);

@@ -142,7 +142,7 @@ fn the_size_of_texts_is_limited() {
          S: {{ Type: AWS::ApiGatewayV2::Stage, Properties: {{ ApiId: !Ref A, StageName: !GetAtt k.QueueName }} }}\n  \
          a: {{ Type: AWS::SQS::Queue, Properties: {{ QueueName: abcdefghij }} }}{doubling}\n"
     );
-    let error = convert(&template, &Parameters::new()).expect_err("it is too long");
+    let error = convert(&template, &Parameters::default()).expect_err("it is too long");
     let ImportError::Unresolved(errors) = error else { panic!("{error}") };
     assert!(errors[0].text.contains("the string is larger than"), "{errors:?}");
 }
@@ -162,7 +162,7 @@ fn the_output_of_get_template_is_converted_as_it_is_printed() {
         json,
     ] {
         let printed = format!("{printed:#}\n");
-        let converted = convert(&printed, &Parameters::new()).expect(&printed);
+        let converted = convert(&printed, &Parameters::default()).expect(&printed);
         assert_eq!(converted.definition["apis"]["A"]["name"], "a", "{printed}");
     }
 }
@@ -389,7 +389,7 @@ fn stacks_may_import_from_each_other_and_repeat_logical_ids() {
         let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let files = [
             InputFile { name: "one".to_owned(), text: first.clone(), parameters: given.collect() },
-            InputFile { name: "two".to_owned(), text: second, parameters: Parameters::new() },
+            InputFile { name: "two".to_owned(), text: second, parameters: Parameters::default() },
         ];
         match super::convert(&files) {
             Ok(converted) => Ok(converted.definition["apis"]["A"]["routes"].clone()),
@@ -469,8 +469,11 @@ fn an_export_of_pulumi_is_converted_with_its_blocks_and_secrets() {
 
 #[test]
 fn an_export_of_two_templates_and_a_no_break_space_in_a_type_are_errors() {
-    let file =
-        |text: String| InputFile { name: "file".to_owned(), text, parameters: Parameters::new() };
+    let file = |text: String| InputFile {
+        name: "file".to_owned(),
+        text,
+        parameters: Parameters::default(),
+    };
     let errors = |texts: Vec<String>| {
         let files: Vec<_> = texts.into_iter().map(file).collect();
         format!("{:?}", super::convert(&files).err())
@@ -496,7 +499,8 @@ fn a_reserved_id_is_replaced_by_the_name_if_that_is_free() {
              Shop: {{ Type: AWS::ApiGatewayV2::Api, Properties: {{ ProtocolType: WEBSOCKET }} }}\n  \
              M: {{ Type: AWS::ApiGatewayV2::ApiMapping, Properties: {{ ApiId: !Ref Api, Stage: prod, DomainName: a.test }} }}\n"
         );
-        let Conversion { definition, notes, .. } = convert(&template, &Parameters::new()).unwrap();
+        let Conversion { definition, notes, .. } =
+            convert(&template, &Parameters::default()).unwrap();
         assert_eq!(definition["apis"][expected]["name"], name);
         assert!(definition["apis"]["Shop"]["name"].is_null());
         assert_eq!(definition["domain_names"]["a.test"]["api_mappings"][0]["api_id"], expected);

@@ -255,7 +255,7 @@ impl Integration {
             timeout: settings.timeout,
             concurrency_max: settings.limits.concurrency_max,
             share: clients.egress.share(),
-            mapper: Mapper::default(),
+            mapper: Mapper { allowance: Allowance::DEFAULT, workload: Workload::default() },
             limiter: ConcurrencyLimiter::new(settings.limits, metrics.integrations.waiting.clone()),
             metrics,
         }

@@ -16,12 +16,6 @@ pub(super) struct Mapper {
     pub workload: Workload,
 }
 
-impl Default for Mapper {
-    fn default() -> Mapper {
-        Mapper { allowance: Allowance::DEFAULT, workload: Workload::default() }
-    }
-}
-
 impl Mapper {
     /// Runs `work` at once, with a small *allowance* (a limit for its steps of computation). If
     /// that is not enough, `work` is expensive: it waits for its turn in the queue, and runs again

@@ -199,13 +199,7 @@ fn rejection(errors: &ConfigErrors) -> ReloadRejection {
 
 /// Creates an error at `key` in the node's configuration file.
 fn error_in(config: &Config, key: &str, error: &impl ToString) -> ConfigErrors {
-    let file = config.path.clone();
-    ConfigErrors(vec![ConfigError {
-        file,
-        place: None,
-        key: key.to_owned(),
-        rule: error.to_string(),
-    }])
+    ConfigErrors(vec![ConfigError::new(&config.path, key, error.to_string())])
 }
 
 /// Loads the CAs and the client certificate for calls of other cells. Returns `None` without the

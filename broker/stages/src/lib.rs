@@ -400,13 +400,8 @@ impl Stages {
 
     /// Records that the `$disconnect` of a connection has failed, and is not called again.
     pub fn on_given_up(&self, [api, stage]: &[Arc<str>; 2], connection: ConnectionId) {
-        let kind = FailureKind {
-            api: api.clone(),
-            stage: stage.clone(),
-            route: Some(RouteKey::DISCONNECT.into()),
-            integration: None,
-            reason: FailureReason::GivenUp,
-        };
+        let route = Some(RouteKey::DISCONNECT);
+        let kind = FailureKind::in_stage(api.clone(), stage.clone(), route, FailureReason::GivenUp);
         let at_ms = clock::epoch_ms();
         let request =
             FailedRequest { at_ms, connection: Some(connection), ..FailedRequest::default() };

@@ -539,13 +539,9 @@ impl Stage {
 
     /// Lists a failure that belongs to no connection.
     pub fn on_failure(&self, route: Option<&str>, reason: FailureReason, error: &str) {
-        let kind = FailureKind {
-            api: self.identity.api_id.clone(),
-            stage: self.identity.name.clone(),
-            route: route.map(Box::from),
-            integration: None,
-            reason,
-        };
+        let identity = &self.identity;
+        let kind =
+            FailureKind::in_stage(identity.api_id.clone(), identity.name.clone(), route, reason);
         let request =
             FailedRequest { at_ms: epoch_ms(), error: excerpt(error), ..FailedRequest::default() };
         self.failures.lock().record(kind, request);

@@ -181,13 +181,9 @@ impl<'a> WrongAddress<'a> {
 
     /// Adds a failure with the path and the advice to the list.
     fn record(&self, [api, stage]: [&str; 2], route: Option<&str>, advice: &str) {
-        let kind = FailureKind {
-            api: shortened(api).into(),
-            stage: shortened(stage).into(),
-            route: route.map(Box::from),
-            integration: None,
-            reason: FailureReason::UnknownStage,
-        };
+        let api = shortened(api).into();
+        let stage = shortened(stage).into();
+        let kind = FailureKind::in_stage(api, stage, route, FailureReason::UnknownStage);
         // Cut the path short, because a query with a mistyped or encoded `?` may contain a token.
         let path = self.path.split(['&', '=', ';', '%', '?']).next().unwrap_or_default();
         let error = excerpt(&format!("{}: {advice}", shortened(path)));

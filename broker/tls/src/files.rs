@@ -8,7 +8,7 @@ use std::time::Duration;
 use posthorn_base::text_file;
 use posthorn_types::timestamps::IsoTime;
 use rustls::RootCertStore;
-use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use webpki::{EndEntityCert, KeyUsage};
@@ -49,9 +49,7 @@ pub enum FileError {
 
 /// Reads a certificate and its intermediate certificates. Returns at least one.
 pub fn read_chain(file: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(&read(file)?)
-        .collect::<Result<_, _>>()
-        .map_err(|error| FileError::NotPem { file: file.to_owned(), error })?;
+    let chain = read_all(file)?;
     if chain.is_empty() {
         return Err(FileError::NoCertificate { file: file.to_owned() });
     }
@@ -62,13 +60,17 @@ pub fn read_chain(file: &Path) -> Result<Vec<CertificateDer<'static>>, FileError
 pub fn read_revocation_lists(
     file: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, FileError> {
-    let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&read(file)?)
-        .collect::<Result<_, _>>()
-        .map_err(|error| FileError::NotPem { file: file.to_owned(), error })?;
+    let lists = read_all(file)?;
     if lists.is_empty() {
         return Err(FileError::NoRevocationList { file: file.to_owned() });
     }
     Ok(lists)
+}
+
+/// Reads all items of one kind from a PEM file.
+fn read_all<T: PemObject>(file: &Path) -> Result<Vec<T>, FileError> {
+    let items: Result<_, _> = T::pem_slice_iter(&read(file)?).collect();
+    items.map_err(|error| FileError::NotPem { file: file.to_owned(), error })
 }
 
 /// Reads a private key, and warns if other users have access to its file.

@@ -127,10 +127,7 @@ fn authorize(caller: &Caller, path: &str) -> Result<(), Denied> {
         // Every method of this service needs at least the permission `inspect`. A denial names the
         // permission `admin`.
         (ADMIN_SERVICE, _) => {
-            return match caller.scope(Verb::Inspect) {
-                Ok(_) => Ok(()),
-                Err(_) => Err(Denied(Verb::Admin)),
-            };
+            return caller.scope(Verb::Inspect).map(drop).map_err(|_| Denied(Verb::Admin));
         }
         // Reading deployments needs either `inspect` or `deploy`.
         (DEPLOYMENT_SERVICE, "GetDeployment" | "ListDeployments")

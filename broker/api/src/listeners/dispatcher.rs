@@ -20,7 +20,7 @@ use crate::checks::callers::hosts::HostCheck;
 use crate::checks::checked::CheckedService;
 use crate::checks::posts::grpc::POST_TO_CONNECTION;
 use crate::checks::posts::named_connection;
-use crate::checks::posts::record::{PostOrigin, PostRecord};
+use crate::checks::posts::record::PostRecord;
 use crate::services::connect::ConnectApi;
 use crate::services::connections::ConnectionApi;
 use crate::services::hubs::{self, HubApi};
@@ -97,11 +97,7 @@ impl Dispatcher {
         };
 
         // A record that is dropped without an end counts as abandoned.
-        let origin = PostOrigin::new(&head.extensions);
-        let mut post = PostRecord::new(self.engine.clone(), origin, None);
-        if let Some(id) = connection {
-            post.set_connection(id);
-        }
+        drop(PostRecord::begin(&self.engine, &head, connection));
     }
 
     /// Checks the request's host, and passes the request to its handler. Each handler has its own

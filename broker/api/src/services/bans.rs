@@ -97,12 +97,9 @@ impl BanApi {
             "{}/{} tokens {}",
             fields.api_id, fields.stage, fields.user_id
         ));
-        let call =
+        let mut call =
             self.authorize_call(&request, &fields.api_id, &fields.stage, Verb::Delete).await?;
-        let call = AuthorizedBanCall {
-            only_cell: parse_cell(fields.cell).map_err(ApiError::from)?,
-            ..call
-        };
+        call.only_cell = parse_cell(fields.cell).map_err(ApiError::from)?;
 
         let key = call.key(BanSubject::Tokens(parse_user(&fields.user_id)?));
         let end = match fields.end {
@@ -118,11 +115,7 @@ impl BanApi {
             _ => return Err(invalid("issued_before_s: is in the future, or not in seconds")),
         };
         let ban = Ban { issued_before_s, ..call.new_ban(&end, &fields.note)? };
-        let frame = close_frame_or_default(
-            fields.close_code,
-            &fields.close_reason,
-            key.subject.default_frame(),
-        )?;
+        let frame = close_frame_or_default(fields.close_code, &fields.close_reason, &key.subject)?;
 
         let closed = self.impose(&call, call.to_request(key, Some((ban, frame))), audit).await?;
         if fields.issued_before_s == 0 {
@@ -146,12 +139,9 @@ impl BanApi {
         };
         let audit =
             audit.with_audience(format_args!("{}/{} {subject}", fields.api_id, fields.stage));
-        let call =
+        let mut call =
             self.authorize_call(&request, &fields.api_id, &fields.stage, Verb::Delete).await?;
-        let call = AuthorizedBanCall {
-            only_cell: parse_cell(fields.cell).map_err(ApiError::from)?,
-            ..call
-        };
+        call.only_cell = parse_cell(fields.cell).map_err(ApiError::from)?;
 
         let key = call.key(match &fields.clients {
             Some(block::Clients::UserId(user)) => BanSubject::User(parse_user(user)?),
@@ -164,11 +154,7 @@ impl BanApi {
             None => BanEnd::Never,
         };
         let ban = call.new_ban(&end, &fields.note)?;
-        let frame = close_frame_or_default(
-            fields.close_code,
-            &fields.close_reason,
-            key.subject.default_frame(),
-        )?;
+        let frame = close_frame_or_default(fields.close_code, &fields.close_reason, &key.subject)?;
 
         let closed = self.impose(&call, call.to_request(key, Some((ban, frame))), audit).await?;
         Ok(Response::new(BlockClientsResponse { closed }))
@@ -427,8 +413,9 @@ fn parse_network(address: &str) -> Result<BanSubject, Status> {
 fn close_frame_or_default(
     code: u32,
     reason: &str,
-    default: CloseFrame,
+    subject: &BanSubject,
 ) -> Result<CloseFrame, Status> {
+    let default = subject.default_frame();
     let requested = parse_close_frame(code, reason).map_err(ApiError::from)?;
     Ok(CloseFrame {
         code: if code == 0 { default.code } else { requested.code },

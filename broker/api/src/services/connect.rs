@@ -36,7 +36,7 @@ use crate::checks::inputs::json_request;
 use crate::checks::intake;
 use crate::checks::posts::grpc::{self, RejectedPost, faulty_request};
 use crate::checks::posts::named_connection;
-use crate::checks::posts::record::{PostOrigin, PostRecord};
+use crate::checks::posts::record::PostRecord;
 use crate::services::is_for_api;
 use crate::services::transcoding::{self, TranscodedCall};
 
@@ -130,8 +130,7 @@ impl ConnectApi {
         if head.method != Method::POST || !grpc::is_post(head.uri.path()) {
             return None;
         }
-        let origin = PostOrigin::new(&head.extensions);
-        let mut post = PostRecord::new(self.engine.clone(), origin, None);
+        let mut post = PostRecord::begin(&self.engine, head, None);
         post.on_status(status);
         Some(RejectedPost::new(post))
     }

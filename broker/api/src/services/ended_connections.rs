@@ -34,11 +34,8 @@ pub(super) async fn mark(
     for connection in connections {
         by_owner.entry(connection.node_id).or_default().push(connection);
     }
-    let mut owners = Vec::new();
-    for connections in by_owner.into_values() {
-        owners.push(mark_at_owner(engine, connections, scope, deadline));
-    }
-    join_all(owners).await;
+    let mark = |connections| mark_at_owner(engine, connections, scope, deadline);
+    join_all(by_owner.into_values().map(mark)).await;
 }
 
 /// Looks up the connections of one owner in batches, until the deadline.
@@ -52,11 +49,8 @@ async fn mark_at_owner(
         if Instant::now() >= deadline {
             return;
         }
-        let mut lookups = Vec::new();
-        for connection in batch {
-            lookups.push(mark_one(engine, connection, scope, deadline));
-        }
-        join_all(lookups).await;
+        join_all(batch.iter_mut().map(|connection| mark_one(engine, connection, scope, deadline)))
+            .await;
     }
 }
 

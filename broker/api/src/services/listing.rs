@@ -183,7 +183,8 @@ fn parse_time(ms: Option<i64>, message: &'static str) -> Result<Option<u64>, Bad
     ms.map(u64::try_from).transpose().map_err(|_| BadRequest::Invalid(message))
 }
 
-fn to_wire_connection(listed: &ListedConnection) -> Connection {
+/// Converts the facts about a connection that every node knows.
+pub(super) fn to_wire_connection(listed: &ListedConnection) -> Connection {
     let ListedConnection { info, owner } = listed;
     Connection {
         connection_id: info.connection.to_string(),

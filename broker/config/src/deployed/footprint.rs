@@ -82,10 +82,8 @@ impl Footprint {
 /// Estimates the memory of the integrations' mappings, and of the copy of the document that the
 /// node keeps for display, with secrets masked. That copy has no models and stages.
 fn shared_bytes(api: &Value) -> u64 {
-    let mut bytes = 0;
-    for (_, section) in members(api).filter(|(key, _)| *key != "models" && *key != "stages") {
-        bytes += tree_bytes(section, &length);
-    }
+    let sections = members(api).filter(|(key, _)| *key != "models" && *key != "stages");
+    let mut bytes: u64 = sections.map(|(_, section)| tree_bytes(section, &length)).sum();
     for (_, integration) in members(&api["integrations"]) {
         for mapping in MAPPING_KEYS.iter().filter_map(|key| integration.get(key)) {
             bytes += tree_bytes(mapping, &|text| PARSED_BYTES_PER_BYTE * length(text));

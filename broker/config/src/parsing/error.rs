@@ -90,7 +90,7 @@ impl ConfigError {
     }
 
     /// Creates an error whose line and column are not known yet.
-    pub(crate) fn new(file: &Path, key: &str, rule: String) -> ConfigError {
+    pub fn new(file: &Path, key: &str, rule: String) -> ConfigError {
         ConfigError { file: file.to_owned(), place: None, key: key.to_owned(), rule }
     }
 

@@ -157,6 +157,23 @@ pub fn excerpt(error: &str) -> Box<str> {
     error[..error.floor_char_boundary(ERROR_BYTES_MAX)].into()
 }
 
+impl FailureKind {
+    /// Returns the key for a failure in a stage that concerns no integration.
+    pub fn in_stage(
+        api: Arc<str>,
+        stage: Arc<str>,
+        route: Option<&str>,
+        reason: FailureReason,
+    ) -> FailureKind {
+        FailureKind { api, stage, route: route.map(Box::from), integration: None, reason }
+    }
+
+    /// Returns the key for a failure that belongs to no stage.
+    pub fn without_stage(integration: Option<Arc<str>>, reason: FailureReason) -> FailureKind {
+        FailureKind { api: Arc::default(), stage: Arc::default(), route: None, integration, reason }
+    }
+}
+
 impl FailureReason {
     /// Whether a healthy application has such failures, too.
     fn is_minor(self) -> bool {

@@ -103,7 +103,8 @@ impl FromStr for IdentitySource {
     }
 }
 
-fn is_name(text: &str) -> bool {
+/// Whether `text` is valid as the name of a header or a parameter.
+pub(crate) fn is_name(text: &str) -> bool {
     !text.is_empty()
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }

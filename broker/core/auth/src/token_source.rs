@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::identity_source::is_name;
+
 /// One of a JWT authorizer's `identity_source`s.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenSource {
@@ -67,11 +69,6 @@ impl FromStr for TokenSource {
         }
         Err(NotATokenSource(text.into()))
     }
-}
-
-fn is_name(text: &str) -> bool {
-    !text.is_empty()
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 impl fmt::Display for TokenSource {

@@ -99,13 +99,8 @@ impl CellReporter {
     /// Adds an error to the node's list of failures. The entry belongs to the cell, so its API and
     /// stage are empty.
     pub(super) fn record(&self, connection: Option<ConnectionId>, error: &str) {
-        let kind = FailureKind {
-            api: Arc::default(),
-            stage: Arc::default(),
-            route: None,
-            integration: Some(self.name.clone()),
-            reason: FailureReason::CellUnreachable,
-        };
+        let kind =
+            FailureKind::without_stage(Some(self.name.clone()), FailureReason::CellUnreachable);
         let error = excerpt(error);
         let request = FailedRequest { at_ms: epoch_ms(), connection, error, ..Default::default() };
         self.stages.load().failures.lock().record(kind, request);

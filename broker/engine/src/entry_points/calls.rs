@@ -118,13 +118,7 @@ impl Calls {
     /// Shows operators why a call is rejected as busy, and returns its error.
     pub fn on_busy(&self, cause: &str) -> DeliverError {
         self.metrics.callers.busy.increment(1);
-        let kind = FailureKind {
-            api: Arc::default(),
-            stage: Arc::default(),
-            route: None,
-            integration: None,
-            reason: FailureReason::QueueFull,
-        };
+        let kind = FailureKind::without_stage(None, FailureReason::QueueFull);
         let request =
             FailedRequest { at_ms: epoch_ms(), error: cause.into(), ..Default::default() };
         self.stages.load().failures.lock().record(kind, request);

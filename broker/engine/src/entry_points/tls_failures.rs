@@ -4,7 +4,6 @@
 //! name the listener's section, such as `edge.tls`, in place of an integration.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason, excerpt};
 use posthorn_base::clock::epoch_ms;
@@ -51,13 +50,7 @@ pub fn on_names_lost(engine: &Engine, section: &'static str, names: &[String]) {
 }
 
 fn list(engine: &Engine, section: &'static str, reason: FailureReason, error: &str) {
-    let kind = FailureKind {
-        api: Arc::default(),
-        stage: Arc::default(),
-        route: None,
-        integration: Some(section.into()),
-        reason,
-    };
+    let kind = FailureKind::without_stage(Some(section.into()), reason);
     let request = FailedRequest { at_ms: epoch_ms(), error: excerpt(error), ..Default::default() };
     engine.stages().failures.lock().record(kind, request);
 }

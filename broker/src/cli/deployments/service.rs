@@ -74,14 +74,13 @@ struct CallError {
 }
 
 impl<'a> DeploymentClient<'a> {
+    fn new(arguments: &'a CallArguments, access: ApiAccess) -> DeploymentClient<'a> {
+        DeploymentClient { arguments, access, has_responded: false, locator: Locator::default() }
+    }
+
     pub async fn connect(arguments: &'a CallArguments) -> Result<DeploymentClient<'a>, Exit> {
         let access = arguments.api.connect().await?;
-        Ok(DeploymentClient {
-            arguments,
-            access,
-            has_responded: false,
-            locator: Locator::default(),
-        })
+        Ok(DeploymentClient::new(arguments, access))
     }
 
     /// Like [`Self::connect`], but waits up to `--timeout-s` for a node or a port-forward that is
@@ -91,12 +90,7 @@ impl<'a> DeploymentClient<'a> {
     ) -> Result<DeploymentClient<'a>, Exit> {
         let patience = Duration::from_secs(arguments.timeout_s.into());
         let access = arguments.api.connect_within(patience).await?;
-        Ok(DeploymentClient {
-            arguments,
-            access,
-            has_responded: false,
-            locator: Locator::default(),
-        })
+        Ok(DeploymentClient::new(arguments, access))
     }
 
     /// Lists the deployments of all APIs.

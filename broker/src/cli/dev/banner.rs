@@ -88,10 +88,8 @@ pub(crate) fn warn_of_unreachable_stages(config: &Config) {
 /// Returns the shortest path of the first stage that has a path on this machine, whichever clients
 /// it accepts. Returns an empty path if there is no such stage.
 pub(crate) fn first_path(config: &Config) -> String {
-    let mut stages = Vec::new();
-    for api in &config.apis {
-        stages.extend(api.stages.keys().map(|name| (api, name)));
-    }
+    let stages: Vec<_> =
+        config.apis.iter().flat_map(|api| api.stages.keys().map(move |name| (api, name))).collect();
     let names: Vec<_> = stages.iter().map(|(api, name)| [&*api.id, &***name]).collect();
 
     for ((api, name), short_path) in stages.iter().zip(stage_paths(&names)) {

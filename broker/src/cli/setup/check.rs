@@ -100,12 +100,8 @@ fn check_export(path: &Path) -> Option<Result<CheckedFile, ConfigErrors>> {
     // list its top-level keys with the YAML parser, to see whether it was meant as an export.
     match Export::read(path) {
         Ok(export) => Some(export.check(path).map(|mut warnings| {
-            warnings.extend(export.omissions.iter().map(|omission| ConfigError {
-                file: path.to_owned(),
-                place: None,
-                key: String::new(),
-                rule: print::plain(omission),
-            }));
+            let omissions = export.omissions.iter().map(|omission| print::plain(omission));
+            warnings.extend(omissions.map(|rule| ConfigError::new(path, "", rule)));
             CheckedFile { warnings, export: Some(export.describe()), ..CheckedFile::default() }
         })),
         Err(errors) => {
@@ -123,13 +119,7 @@ fn errors_as_another_kind(path: &Path) -> Option<ConfigErrors> {
     if has_any(&["config", "image", "replicas"]) && !has_any(&["node"]) {
         let rule = "these are values of the Helm chart. `helm install` and `helm upgrade` check them before they change a node: \
                     see docs/helm.md#check-values";
-        let error = ConfigError {
-            file: path.to_owned(),
-            place: None,
-            key: String::new(),
-            rule: rule.to_owned(),
-        };
-        return Some(ConfigErrors(vec![error]));
+        return Some(ConfigErrors(vec![ConfigError::new(path, "", rule.to_owned())]));
     }
 
     let is_api_file = has_any(&["apis"]) && !has_any(&["node", "cluster", "fabric", "edge", "api"]);
@@ -143,12 +133,7 @@ fn check_node(path: &Path) -> Result<CheckedFile, ConfigErrors> {
     let config =
         if skips_invalid_files { Config::load_valid_files(path)? } else { Config::load(path)? };
 
-    let finding = |key: &str, rule| ConfigError {
-        file: path.to_owned(),
-        place: None,
-        key: key.to_owned(),
-        rule,
-    };
+    let finding = |key: &str, rule| ConfigError::new(path, key, rule);
     check_log(&config.log).map_err(|error| ConfigErrors(vec![finding("", error.to_string())]))?;
     let certificate_warnings = Node::check(&config)
         .map_err(|error| ConfigErrors(vec![finding("", error.to_string())]))?

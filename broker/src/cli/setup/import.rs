@@ -97,7 +97,7 @@ fn read_all(
 /// Returns the region as a parameter. A template of the Serverless Framework lacks it, but the
 /// framework saves it in a file beside the template.
 fn parameters_of_serverless(template: &Path) -> Parameters {
-    let mut parameters = Parameters::new();
+    let mut parameters = Parameters::default();
     if let Ok(text) = read(&template.with_file_name("serverless-state.json"))
         && let Ok(state) = serde_json::from_str::<Value>(&text)
         && let Some(region) = state["service"]["provider"]["region"].as_str()

@@ -25,7 +25,7 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::checks::grpc_status::is_grpc;
-use crate::checks::posts::record::{PostOrigin, PostRecord};
+use crate::checks::posts::record::PostRecord;
 use crate::checks::posts::{grpc, named_connection};
 
 const FOREIGN_HOST: &str = "without a credential, the Host header must be an IP address, localhost or one of \
@@ -107,11 +107,7 @@ impl HostCheck {
         let path = head.uri.path();
         let is_for_connection = path.replace("%40", "@").contains("/@connections/");
         if head.method == Method::POST && (is_for_connection || grpc::is_post(path)) {
-            let origin = PostOrigin::new(&head.extensions);
-            let mut post = PostRecord::new(self.engine.clone(), origin, None);
-            if let Some(id) = named_connection::in_path(path) {
-                post.set_connection(id);
-            }
+            let mut post = PostRecord::begin(&self.engine, head, named_connection::in_path(path));
             post.fail(PostEnd::NoCredentials, message);
         }
         forbidden(head, message)

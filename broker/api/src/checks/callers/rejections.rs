@@ -124,13 +124,9 @@ impl RejectionLog {
 impl FailedCall<'_> {
     pub(crate) fn list(self, engine: &Engine) {
         let FailedCall { stage, reason, address, principal, connection, error } = self;
-        let kind = FailureKind {
-            api: stage.map(|stage| stage.identity.api_id.clone()).unwrap_or_default(),
-            stage: stage.map(|stage| stage.identity.name.clone()).unwrap_or_default(),
-            route: None,
-            integration: None,
-            reason,
-        };
+        let api = stage.map(|stage| stage.identity.api_id.clone()).unwrap_or_default();
+        let stage = stage.map(|stage| stage.identity.name.clone()).unwrap_or_default();
+        let kind = FailureKind::in_stage(api, stage, None, reason);
         let from = address.map(|address| format!("from {address}: ")).unwrap_or_default();
         let principal = principal.map(|name| format!("principal `{name}`: ")).unwrap_or_default();
         let error = excerpt(&format!("{from}{principal}{error}"));

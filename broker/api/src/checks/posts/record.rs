@@ -19,6 +19,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::http::Extensions;
+use axum::http::request::Parts;
 use posthorn_api_gateway::address::Target;
 use posthorn_api_gateway::outcome::Outcome as PostOutcome;
 use posthorn_api_gateway::outcome::post::PostEnd;
@@ -92,6 +93,20 @@ impl PostRecord {
             end: None,
             error: None,
         }
+    }
+
+    /// Begins the record of a request whose caller has not authenticated yet. `connection` is the
+    /// one that the request names, if any.
+    pub(crate) fn begin(
+        engine: &Arc<Engine>,
+        head: &Parts,
+        connection: Option<ConnectionId>,
+    ) -> Self {
+        let mut post = PostRecord::new(engine.clone(), PostOrigin::new(&head.extensions), None);
+        if let Some(id) = connection {
+            post.set_connection(id);
+        }
+        post
     }
 
     /// Sets the caller, once it has authenticated.

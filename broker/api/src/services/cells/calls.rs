@@ -290,9 +290,7 @@ impl LinkCallHandler {
     /// Returns the topic of the stage that `scope` names. Fails unless `scope` names one stage and
     /// covers it, and the link's principal may reach that stage.
     fn permitted_stage(&self, scope: &Scope) -> Result<Topic, Failure> {
-        let Some((api, stage)) = scope.api().zip(scope.stage()) else {
-            return Err(Failure::Unsupported);
-        };
+        let (api, stage) = scope.api().zip(scope.stage()).ok_or(Failure::Unsupported)?;
         if !scope.covers_stage(api, stage) {
             return Err(Failure::Unsupported);
         }

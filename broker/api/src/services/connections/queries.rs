@@ -1,6 +1,7 @@
 //! The calls of `ConnectionService` that describe and list connections.
 
 use posthorn_auth::principal::Verb;
+use posthorn_cluster::listing::ListedConnection;
 use posthorn_engine::delivery::wire::answers::encode_session;
 use posthorn_engine::entry_points::FoundConnection;
 use posthorn_proto::v1::{
@@ -43,20 +44,14 @@ impl ConnectionApi {
         };
         let connection = Connection {
             connection_id: id.to_string(),
-            api_id: info.endpoint.api_id.to_string(),
-            stage: info.endpoint.stage.to_string(),
-            connected_at_ms: info.connected_at_ms.cast_signed(),
             last_active_at_ms: last_active_at_ms.cast_signed(),
-            source_ip: info.source_ip.to_string(),
-            user_agent: info.user_agent.as_deref().unwrap_or_default().to_owned(),
-            node_id: owner.node.0,
             user_id,
             groups,
             session: session.map(encode_session),
             roles,
             claims_json: claims.unwrap_or_default(),
             behind_ms: behind.map(|time| time.as_millis() as u64),
-            has_ended: None,
+            ..listing::to_wire_connection(&ListedConnection { info, owner })
         };
         Ok(Response::new(GetConnectionResponse { connection: Some(connection) }))
     }

@@ -62,7 +62,7 @@ use crate::checks::http_request::{
 use crate::checks::inputs::call_headers::IDEMPOTENCY_KEY;
 use crate::checks::inputs::fields::IDEMPOTENCY_KEY_BYTES_MAX;
 use crate::checks::inputs::queries;
-use crate::checks::posts::record::{PostOrigin, PostRecord};
+use crate::checks::posts::record::PostRecord;
 use crate::services::management::address::BackendAddress;
 use crate::services::management::body::ManagementBodies;
 use crate::services::management::call::{LoggedCall, attach_provisional_audit};
@@ -174,12 +174,8 @@ impl ManagementApi {
         connection: Option<ConnectionId>,
         stage: Option<&Arc<Stage>>,
     ) -> PostRecord {
-        let origin = PostOrigin::new(&head.extensions);
-        let mut post = PostRecord::new(self.engine.clone(), origin, None);
+        let mut post = PostRecord::begin(&self.engine, head, connection);
         post.set_addressed_stage(stage);
-        if let Some(id) = connection {
-            post.set_connection(id);
-        }
         post
     }
 

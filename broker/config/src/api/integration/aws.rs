@@ -56,27 +56,22 @@ impl RawIntegration {
     /// Checks that `request_parameters` set only [`INVOKE_HEADERS`]. Calls of a function have no
     /// path and no query, and the node sets all other headers itself.
     pub(super) fn check_invoke_headers(&self, place: &str) -> Result<(), Fault> {
-        match self.request_parameters.keys().find(|key| !sets_header(key, INVOKE_HEADERS)) {
-            Some(key) => {
-                let message = format!(
-                    "is not valid for a Lambda function, where you can set only these headers: {}",
-                    INVOKE_HEADERS.join(", ")
-                );
-                Err(Fault::new(format!("{place}.request_parameters.{key}"), message))
-            }
-            None => Ok(()),
-        }
+        let mut keys = self.request_parameters.keys();
+        let Some(key) = keys.find(|key| !sets_header(key, INVOKE_HEADERS)) else { return Ok(()) };
+        let message = format!(
+            "is not valid for a Lambda function, where you can set only these headers: {}",
+            INVOKE_HEADERS.join(", ")
+        );
+        Err(Fault::new(format!("{place}.request_parameters.{key}"), message))
     }
 
     /// Checks that `request_parameters` set none of the [`SIGNATURE_HEADERS`].
     pub(super) fn check_signed_headers(&self, place: &str) -> Result<(), Fault> {
-        match self.request_parameters.keys().find(|key| sets_header(key, SIGNATURE_HEADERS)) {
-            Some(key) => {
-                let message = "remove this header: the node signs the call with the credentials in section aws";
-                Err(Fault::new(format!("{place}.request_parameters.{key}"), message))
-            }
-            None => Ok(()),
-        }
+        let mut keys = self.request_parameters.keys();
+        let Some(key) = keys.find(|key| sets_header(key, SIGNATURE_HEADERS)) else { return Ok(()) };
+        let message =
+            "remove this header: the node signs the call with the credentials in section aws";
+        Err(Fault::new(format!("{place}.request_parameters.{key}"), message))
     }
 }
 

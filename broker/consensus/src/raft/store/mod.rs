@@ -237,9 +237,7 @@ impl LogStore {
     /// waiting, so that the view and the writes have the same order.
     async fn reserve(&self) -> Result<mpsc::Permit<'_, WriteRequest>, StoreFailure> {
         self.shared.check()?;
-        let Some(requests) = &self.queue.requests else {
-            return Err(StoreFailure::writer_ended());
-        };
+        let requests = self.queue.requests.as_ref().ok_or_else(StoreFailure::writer_ended)?;
         requests.reserve().await.map_err(|_| StoreFailure::writer_ended())
     }
 

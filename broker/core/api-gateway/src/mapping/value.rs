@@ -72,9 +72,7 @@ impl RequestValue {
         if let Some(common) = CommonValue::parse(text)? {
             return Ok(RequestValue::Common(common));
         }
-        let Some(rest) = text.strip_prefix("route.request.") else {
-            return Err(ParameterFault::UnknownValue);
-        };
+        let rest = text.strip_prefix("route.request.").ok_or(ParameterFault::UnknownValue)?;
         if let Some(path) = rest.strip_prefix("body") {
             return parse_body_path(path).map(RequestValue::Body);
         }
@@ -123,9 +121,8 @@ impl ResponseValue {
         if let Some(common) = CommonValue::parse(text)? {
             return Ok(ResponseValue::Common(common));
         }
-        let Some(rest) = text.strip_prefix("integration.response.") else {
-            return Err(ParameterFault::UnknownValue);
-        };
+        let rest =
+            text.strip_prefix("integration.response.").ok_or(ParameterFault::UnknownValue)?;
         if rest == "statuscode" {
             return Ok(ResponseValue::Status);
         }

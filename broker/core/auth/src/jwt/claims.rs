@@ -131,10 +131,7 @@ impl Claims {
         let Some(path) = &rules.user_claim else { return Ok(None) };
         let user =
             self.members.find_non_null(path).and_then(members::name).filter(|user| !is_blank(user));
-        match user {
-            Some(user) => Ok(Some(user)),
-            None => Err(ClaimsError::NoUser),
-        }
+        user.map(Some).ok_or(ClaimsError::NoUser)
     }
 
     pub fn issuer(&self) -> Option<&str> {

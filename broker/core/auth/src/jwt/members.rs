@@ -65,10 +65,7 @@ impl RawClaims {
         read: fn(Value<'_>) -> Option<T>,
     ) -> Result<Option<T>, TokenError> {
         let Some(value) = self.get(name) else { return Ok(None) };
-        match read(value) {
-            Some(converted) => Ok(Some(converted)),
-            None => Err(TokenError::Claim(name)),
-        }
+        read(value).map(Some).ok_or(TokenError::Claim(name))
     }
 }
 

@@ -219,10 +219,7 @@ fn call_boolean(value: bool, name: &str, arguments: &[Value]) -> Value {
 /// start.
 fn index_from_either_end(index: i128, length: usize) -> RenderResult<usize> {
     let from_start = if index < 0 { index + length as i128 } else { index };
-    match usize::try_from(from_start) {
-        Ok(checked) if checked < length => Ok(checked),
-        _ => Err(RenderFault::OutOfRange { index, length }),
-    }
+    lists::checked_index(from_start, length).map_err(|_| RenderFault::OutOfRange { index, length })
 }
 
 #[cfg(test)]

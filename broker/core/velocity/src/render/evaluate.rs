@@ -124,10 +124,8 @@ impl<'t> Evaluator<'t> {
             at: violation.at.unwrap_or(at),
             why: violation.why,
         })?;
-        match self.built_in_variables.overrides(&mut self.heap) {
-            Ok(overrides) => Ok(Rendered { text, overrides }),
-            Err(why) => Err(RenderError { at, why }),
-        }
+        let overrides = self.built_in_variables.overrides(&mut self.heap);
+        Ok(Rendered { text, overrides: overrides.map_err(|why| RenderError { at, why })? })
     }
 
     /// Renders nodes into `out`. `at` is the position for errors of nodes that have none of their
