@@ -1,4 +1,4 @@
-//! Plants bugs, one at a time, and checks that the tests detect them.
+//! Plants bugs, and checks that the tests detect each of them.
 //!
 //! ```console
 //! $ cargo bugs           # all bugs
@@ -6,23 +6,20 @@
 //! $ cargo bugs --core    # those that a test of the core finds. `--nodes` plants the others
 //! ```
 //!
-//! Two workers each have a copy of the source tree in `target/mutants`. For each bug, a worker builds only the program
-//! that contains it. A bug is caught if its test fails with this program, and passes with the original.
+//! The bugs are planted in a copy of the source tree in `target/mutants`, so each program is built
+//! once. A bug is caught if its test fails while it is switched on, and passes otherwise.
 
 mod programs;
 mod tree;
 
-use std::collections::VecDeque;
 use std::process::ExitCode;
 use std::time::Instant;
 
 use parking_lot::Mutex;
 use posthorn_chaos::mutants::{ALL, Mutant, Test};
 
-use programs::{Check, Originals, Outcome};
+use programs::{Outcome, Programs};
 use tree::Tree;
-
-type Job = (Check, &'static Mutant);
 
 enum Verdict {
     /// With the seed that shows the bug, if the test is the simulation or the swarm.
@@ -67,30 +64,27 @@ fn is_for_the_core(mutant: &Mutant) -> bool {
 }
 
 /// Returns the number of bugs that were caught.
-fn try_all(asked: &[&'static Mutant]) -> Result<usize, String> {
+fn try_all(asked: &[&Mutant]) -> Result<usize, String> {
     let root = Tree::root()?;
-    let originals = Originals::build(&root, asked.iter().map(|mutant| mutant.caught_by))?;
-    let checks = asked.iter().map(|mutant| Ok((originals.check_of(mutant)?, *mutant)));
-    let mut checks = checks.collect::<Result<Vec<_>, String>>()?;
-    // The first build of a program takes longest. So the workers begin at opposite ends, and meet in one program only.
-    checks.sort_by_key(|(check, mutant)| (check.program, mutant.file));
-    let waiting = Mutex::new(VecDeque::from(checks));
-    let work = |name, take: fn(&mut VecDeque<Job>) -> Option<Job>| {
-        let checks = std::iter::from_fn(|| take(&mut waiting.lock()));
-        let tree = root.copy(name)?;
-        Ok(checks.filter(|(check, mutant)| report(&tree, &originals, *check, mutant)).count())
+    let programs = Programs::build(&root, asked)?;
+    // The two workers begin at opposite ends, so that one simulates while the other has real nodes.
+    let mut waiting = asked.to_vec();
+    waiting.sort_by_key(|mutant| mutant.caught_by);
+    let waiting = Mutex::new(waiting.into_iter());
+    let work = |from_end: bool| {
+        let take = || if from_end { waiting.lock().next_back() } else { waiting.lock().next() };
+        std::iter::from_fn(take).filter(|mutant| report(&programs, mutant)).count()
     };
-    std::thread::scope(|scope| {
-        let second = (asked.len() > 1).then(|| scope.spawn(|| work("second", VecDeque::pop_back)));
-        let first: Result<usize, String> = work("first", VecDeque::pop_front);
-        Ok(first? + second.map_or(Ok(0), |second| second.join().expect("no worker panics"))?)
-    })
+    Ok(std::thread::scope(|scope| {
+        let second = scope.spawn(|| work(true));
+        work(false) + second.join().expect("no worker panics")
+    }))
 }
 
 /// Returns whether the bug was caught.
-fn report(tree: &Tree, originals: &Originals, check: Check, mutant: &Mutant) -> bool {
+fn report(programs: &Programs, mutant: &Mutant) -> bool {
     let began = Instant::now();
-    let verdict = try_out(tree, originals, check, mutant);
+    let verdict = try_out(programs, mutant);
     let text = match &verdict {
         Ok(Verdict::Caught(Some(seed))) => format!("caught by seed {seed}"),
         Ok(Verdict::Caught(None)) => "caught".to_owned(),
@@ -101,23 +95,16 @@ fn report(tree: &Tree, originals: &Originals, check: Check, mutant: &Mutant) -> 
     matches!(verdict, Ok(Verdict::Caught(_)))
 }
 
-/// An error says why the result proves nothing. For example, the bug does not compile.
-fn try_out(
-    tree: &Tree,
-    originals: &Originals,
-    check: Check,
-    mutant: &Mutant,
-) -> Result<Verdict, String> {
-    for attempt in check.attempts() {
-        let built = tree.with_bug(mutant, || check.program.build(tree, attempt.level))?;
-        let Outcome::Failed { seed } = originals.run(check, &built, attempt.seeds)? else {
-            continue;
-        };
-        let seeds = seed.map_or(attempt.seeds.to_owned(), |seed| seed.to_string());
-        return match originals.run(check, originals.get(check.program)?, &seeds)? {
-            Outcome::Passed => Ok(Verdict::Caught(seed)),
-            Outcome::Failed { .. } => Err("the test also fails without the bug".to_owned()),
-        };
+/// An error says why the result proves nothing.
+fn try_out(programs: &Programs, mutant: &Mutant) -> Result<Verdict, String> {
+    // The simulation and the swarm end at the first seed that fails. Other tests have no seeds.
+    let seeds = if mutant.caught_by == Test::Simulation { "0..300" } else { "0..8" };
+    let Outcome::Failed { seed } = programs.run(mutant, mutant.name, seeds)? else {
+        return Ok(Verdict::Survived);
+    };
+    let seeds = seed.map_or(seeds.to_owned(), |seed| seed.to_string());
+    match programs.run(mutant, "no bug", &seeds)? {
+        Outcome::Passed => Ok(Verdict::Caught(seed)),
+        Outcome::Failed { .. } => Err("the test also fails without the bug".to_owned()),
     }
-    Ok(Verdict::Survived)
 }

@@ -1,12 +1,13 @@
 //! Builds the programs that contain a bug or its test, and runs them.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use nix::sys::signal::Signal;
-use posthorn_chaos::mutants::{Mutant, Test};
+use posthorn_chaos::mutants::{Mutant, SWITCH, Test};
 use serde_json::Value;
 
 use crate::tree::Tree;
@@ -22,23 +23,9 @@ const SWARM_OPTIONS: [&str; 4] =
     ["--with=main-path", "--without=last-release", "--rounds=2", "--failures-max=1"];
 pub const CORE: &str = "broker/core";
 
-/// A test, and the program that must be built with the bug.
-#[derive(Clone, Copy)]
-pub struct Check {
-    pub test: Test,
-    pub program: Program,
-}
-
-/// One build and run of a test.
-pub struct Attempt {
-    /// The optimization level of the core.
-    pub level: u8,
-    /// Only for the simulation and the swarm, which end at the first seed that fails.
-    pub seeds: &'static str,
-}
-
+/// A program that contains bugs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Program {
+enum Program {
     /// Of the crate in the folder with this name.
     UnitTests(&'static str),
     /// An integration test of the core.
@@ -52,88 +39,25 @@ pub enum Outcome {
     Failed { seed: Option<u64> },
 }
 
-/// The programs without a bug.
-pub struct Originals {
-    root: PathBuf,
-    executables: Executables,
+/// All that the tests of some bugs need.
+pub struct Programs {
+    /// The program that contains a bug, by the bug's name.
+    faulty: BTreeMap<&'static str, (Program, PathBuf)>,
+    /// The programs that start real nodes. They have no bugs.
+    drivers: Executables,
 }
 
 /// By the name of the target, and whether it is a test.
+#[derive(Default)]
 struct Executables(BTreeMap<(String, bool), PathBuf>);
 
-impl Check {
-    /// A bug survives if all of them pass. Most bugs show in the first seeds, and optimizing takes as long as a dozen.
-    pub fn attempts(self) -> &'static [Attempt] {
-        match self.test {
-            Test::Simulation => {
-                &[Attempt { level: 0, seeds: "0..10" }, Attempt { level: 1, seeds: "0..300" }]
-            }
-            Test::Swarm(_) => &[Attempt { level: 0, seeds: "0..8" }],
-            Test::Unit(_) | Test::File(..) | Test::Row(_) => &[Attempt { level: 0, seeds: "" }],
-        }
-    }
-}
-
 impl Program {
-    /// Each selection of packages has the features of the whole workspace, so no dependency is built again.
-    pub fn build(self, tree: &Tree, level: u8) -> Result<PathBuf, String> {
-        let selection = match self {
-            Program::UnitTests(name) => {
-                &format!("test --no-run -p posthorn-{name} -p posthorn-benches --lib")
-            }
-            Program::CoreTest(name) => &format!("test --no-run --test {name}"),
-            Program::Broker => "build -p posthorn",
-        };
-        let mut command = tree.cargo();
-        command.args(selection.split(' ')).env("CARGO_INCREMENTAL", "1");
-        for name in ["cluster", "delivery", "session"] {
-            command
-                .arg("--config")
-                .arg(format!("profile.dev.package.posthorn-{name}.opt-level={level}"));
-        }
-        Ok(self.find(&Executables::build(command)?)?.to_owned())
-    }
-
-    fn find(self, built: &Executables) -> Result<&Path, String> {
-        match self {
-            Program::UnitTests(name) => {
-                built.get((&format!("posthorn_{}", name.replace('-', "_")), true))
-            }
-            Program::CoreTest(name) => built.get((name, true)),
-            Program::Broker => built.get(("posthorn", false)),
-        }
-    }
-}
-
-impl Originals {
-    /// After `cargo test`, there is nothing left to build.
-    pub fn build(root: &Tree, tests: impl Iterator<Item = Test>) -> Result<Originals, String> {
-        // Cargo builds the binaries of each package that has one of the tests.
-        let targets = tests.flat_map(|test| match test {
-            Test::Simulation => vec!["--test=simulation".to_owned()],
-            Test::Unit(_) => vec!["--lib".to_owned()],
-            Test::File(name, _) => vec![format!("--test={name}"), "--test=tidy".to_owned()],
-            Test::Row(_) | Test::Swarm(_) => {
-                ["--test=cluster", "--test=tidy", "--features=posthorn-chaos/programs"]
-                    .map(str::to_owned)
-                    .to_vec()
-            }
-        });
-        let mut command = root.cargo();
-        command.args(["test", "--no-run"]).args(targets.collect::<BTreeSet<_>>());
-        Ok(Originals { root: root.source.clone(), executables: Executables::build(command)? })
-    }
-
-    pub fn get(&self, program: Program) -> Result<&Path, String> {
-        program.find(&self.executables)
-    }
-
-    pub fn check_of(&self, mutant: &Mutant) -> Result<Check, String> {
+    fn containing(mutant: &Mutant, root: &Tree) -> Result<Program, String> {
         let is_of_core = |name: &str| {
-            let path = self.root.join(CORE).join("delivery/tests").join(name);
+            let path = root.source.join(CORE).join("delivery/tests").join(name);
             path.is_dir() || path.with_extension("rs").exists()
         };
-        let program = match mutant.caught_by {
+        Ok(match mutant.caught_by {
             Test::Simulation => Program::CoreTest("simulation"),
             Test::Unit(_) => {
                 let folder = mutant.file.split('/').take_while(|part| *part != "src").last();
@@ -141,15 +65,63 @@ impl Originals {
             }
             Test::File(name, _) if is_of_core(name) => Program::CoreTest(name),
             Test::File(..) | Test::Row(_) | Test::Swarm(_) => Program::Broker,
-        };
-        Ok(Check { test: mutant.caught_by, program })
+        })
     }
 
-    /// Runs the test with this build of its program.
-    pub fn run(&self, check: Check, built: &Path, seeds: &str) -> Result<Outcome, String> {
+    /// Each selection of packages has the features of the whole workspace, so no dependency is built again.
+    fn build(self, tree: &Tree) -> Result<PathBuf, String> {
+        let (selection, target) = match self {
+            Program::UnitTests(name) => (
+                format!("test --no-run -p posthorn-{name} -p posthorn-benches --lib"),
+                format!("posthorn_{}", name.replace('-', "_")),
+            ),
+            Program::CoreTest(name) => (format!("test --no-run --test {name}"), name.to_owned()),
+            Program::Broker => ("build -p posthorn".to_owned(), "posthorn".to_owned()),
+        };
+        let mut command = tree.cargo();
+        command.args(selection.split(' '));
+        Ok(Executables::build(command)?.get((&target, self != Program::Broker))?.to_owned())
+    }
+}
+
+impl Programs {
+    /// Plants the bugs in a copy of `root`, and builds their programs there.
+    pub fn build(root: &Tree, bugs: &[&Mutant]) -> Result<Programs, String> {
+        let copy = root.copy_with(bugs)?;
+        let mut built = BTreeMap::new();
+        let mut faulty = BTreeMap::new();
+        let mut drivers = BTreeSet::new();
+        for bug in bugs {
+            let program = Program::containing(bug, root)?;
+            let path = match built.entry(program) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(program.build(&copy)?),
+            };
+            faulty.insert(bug.name, (program, path.clone()));
+            if program == Program::Broker {
+                drivers.insert(if let Test::File(name, _) = bug.caught_by {
+                    name
+                } else {
+                    "cluster"
+                });
+            }
+        }
+
+        // Cargo builds the binaries of each package that has one of these tests.
+        let mut command = root.cargo();
+        command.args(["test", "--no-run", "--features=posthorn-chaos/programs", "--test=tidy"]);
+        command.args(drivers.iter().map(|name| format!("--test={name}")));
+        let drivers =
+            if drivers.is_empty() { Executables::default() } else { Executables::build(command)? };
+        Ok(Programs { faulty, drivers })
+    }
+
+    /// Runs the test of a bug, with the bug `switched_on`.
+    pub fn run(&self, bug: &Mutant, switched_on: &str, seeds: &str) -> Result<Outcome, String> {
+        let (program, built) = &self.faulty[bug.name];
         let mut command = Command::new("timeout");
         command.arg(TIME_MAX_S);
-        match (check.test, check.program) {
+        match (bug.caught_by, program) {
             (Test::Simulation, _) => {
                 command = Command::new("prlimit");
                 command.arg(format!("--cpu={SIMULATION_CPU_MAX_S}:"));
@@ -157,17 +129,17 @@ impl Originals {
                 command.args(["nice", "-n19"]).arg(built).args(["--nocapture", "seeds", seeds])
             }
             (Test::File(name, filter), Program::Broker) => {
-                command.arg(self.executables.get((name, true))?).arg(filter)
+                command.arg(self.drivers.get((name, true))?).arg(filter)
             }
             (Test::Unit(filter) | Test::File(_, filter), _) => command.arg(built).arg(filter),
-            (Test::Row(name), _) => command.arg(self.executables.get(("chaos", false))?).arg(name),
+            (Test::Row(name), _) => command.arg(self.drivers.get(("chaos", false))?).arg(name),
             (Test::Swarm(_), _) => {
-                command.arg(self.executables.get(("swarm", false))?).arg(seeds).args(SWARM_OPTIONS)
+                command.arg(self.drivers.get(("swarm", false))?).arg(seeds).args(SWARM_OPTIONS)
             }
         };
         // Without `CARGO`, `chaos` does not build the broker.
         command.env("POSTHORN_UNDER_TEST", built).env_remove("CARGO").env("RUST_BACKTRACE", "0");
-        let output = command.stdin(Stdio::null()).output();
+        let output = command.env(SWITCH, switched_on).stdin(Stdio::null()).output();
         let output = output.map_err(|error| format!("cannot run {command:?}: {error}"))?;
         if output.status.success() {
             return Ok(Outcome::Passed);
@@ -178,7 +150,7 @@ impl Originals {
         if output.status.signal() == Some(Signal::SIGXCPU as i32) {
             return Err(format!("the test took over {SIMULATION_CPU_MAX_S} s of processor time"));
         }
-        if let Test::Swarm(checker) = check.test {
+        if let Test::Swarm(checker) = bug.caught_by {
             return failure_of_swarm(checker, &String::from_utf8_lossy(&output.stdout));
         }
         let errors = String::from_utf8_lossy(&output.stderr);

@@ -1,4 +1,4 @@
-//! The source tree and its copies. A copy has its own build folder, so workers do not wait for each other.
+//! The source tree, and its copy with the bugs. The copy has its own build folder.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,44 +24,28 @@ impl Tree {
         Ok(Tree { source, target: target.to_owned() })
     }
 
-    /// Creates or updates `target/mutants/NAME`.
-    pub fn copy(&self, name: &str) -> Result<Tree, String> {
-        let folder = self.target.join("mutants").join(name);
+    /// Creates or updates `target/mutants`, and plants these bugs there.
+    pub fn copy_with(&self, bugs: &[&Mutant]) -> Result<Tree, String> {
+        let folder = self.target.join("mutants");
         let copy = Tree { source: folder.join("source"), target: folder.join("target") };
-        let copied = self.copy_source(&copy).and_then(|()| self.copy_dependencies(&copy));
+        let plant = |bug: &&Mutant| Ok((bug.file, bug.plant(&self.source)?));
+        let mut insertions = bugs.iter().map(plant).collect::<Result<Vec<_>, String>>()?;
+        // An insertion must not shift the offsets of those that follow.
+        insertions.sort_by(|one, other| other.cmp(one));
+        let copied =
+            self.copy_source(&copy, &insertions).and_then(|()| self.copy_dependencies(&copy));
         copied.map_err(|error| format!("cannot copy to {}: {error}", folder.display()))?;
         Ok(copy)
     }
 
-    /// Has a low priority, because the other worker may run real nodes.
     pub fn cargo(&self) -> Command {
-        let cargo = build::cargo();
-        let mut command = Command::new("nice");
-        command.arg(cargo.get_program()).current_dir(&self.source);
-        for (removed, _) in cargo.get_envs() {
-            command.env_remove(removed);
-        }
-        command.env("CARGO_TARGET_DIR", &self.target);
+        let mut command = build::cargo();
+        command.current_dir(&self.source).env("CARGO_TARGET_DIR", &self.target);
         command
     }
 
-    /// The source has the bug while `build` runs.
-    pub fn with_bug<T>(
-        &self,
-        mutant: &Mutant,
-        build: impl FnOnce() -> Result<T, String>,
-    ) -> Result<T, String> {
-        let path = self.source.join(mutant.file);
-        let failed = |error: io::Error| format!("{}: {error}", path.display());
-        let original = fs::read(&path).map_err(failed)?;
-        fs::write(&path, mutant.plant(&self.source)?).map_err(failed)?;
-        let built = build();
-        fs::write(&path, original).map_err(failed)?;
-        built
-    }
-
     /// Writes only files that differ, so that cargo rebuilds only those.
-    fn copy_source(&self, copy: &Tree) -> io::Result<()> {
+    fn copy_source(&self, copy: &Tree, insertions: &[(&str, (usize, String))]) -> io::Result<()> {
         let listed = Command::new("git")
             .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
             .current_dir(&self.source)
@@ -72,9 +56,13 @@ impl Tree {
         let files: BTreeSet<_> = files.filter(|file| self.source.join(file).exists()).collect();
         for file in &files {
             let (from, to) = (self.source.join(file), copy.source.join(file));
-            if Some(fs::read(&from)?) != fs::read(&to).ok() {
+            let mut bytes = fs::read(&from)?;
+            for (_, (at, code)) in insertions.iter().filter(|(name, _)| file == &Path::new(name)) {
+                bytes.splice(*at..*at, code.bytes());
+            }
+            if !fs::read(&to).is_ok_and(|present| present == bytes) {
                 fs::create_dir_all(to.parent().unwrap_or(&to))?;
-                fs::copy(from, to)?;
+                fs::write(to, bytes)?;
             }
         }
         for path in files_below(&copy.source) {
