@@ -238,7 +238,19 @@ pub(super) fn normalized(
 /// not set, and a stage with a real limit of zero would reject all clients.
 fn without_zeros(mut block: Value) -> Value {
     if let Value::Object(members) = &mut block {
-        members.retain(|_, value| *value != json!(0) && *value != json!(0.0) && !value.is_null());
+        let unset = [json!(0), json!(0.0), json!("0"), Value::Null];
+        members.retain(|_, value| !unset.contains(value));
     }
     block
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_of_zero_is_unset_however_it_is_written() {
+        let block = json!({ "a": 0, "b": 0.0, "c": "0", "d": null, "set": "10" });
+        assert_eq!(without_zeros(block), json!({ "set": "10" }));
+    }
 }
