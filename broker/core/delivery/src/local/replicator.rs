@@ -486,7 +486,17 @@ fn report_standby_change<H: Host>(
     is_committed: bool,
 ) {
     let reported = handle.clone();
-    let report = move |event| reported.with(|session, out| session.on_standby(event, out));
+    let report = move |event| {
+        reported.with(|session, out| {
+            session.on_standby(event, out);
+            // The standby has dropped its copy if it tried to take over before it was named.
+            if matches!(event, StandbyEvent::Named(_) | StandbyEvent::Replaced(_))
+                && !session.is_over()
+            {
+                session.check_copy(out);
+            }
+        });
+    };
     let event_if_owner = match (change, is_committed) {
         (StandbyChange::Name(standby), true) => {
             report(StandbyEvent::Named(standby));

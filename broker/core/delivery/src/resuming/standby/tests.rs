@@ -29,6 +29,17 @@ fn a_standby_is_named_only_after_its_copy_and_a_flush() {
 }
 
 #[test]
+fn a_standby_that_has_dropped_its_copy_before_it_was_named_is_given_up() {
+    let node = node(&[HERE, OTHER]);
+    let handle = open(&node, 1, "room");
+    node.standbys.keep_standby(&handle);
+    node.host.reply("records", Ok(PeerResponse::Records(Vec::new())));
+    node.host.reply("flush", Ok(PeerResponse::Flush(true)));
+    node.host.reply("records", Ok(PeerResponse::Records(vec![(handle.info.connection, 2)])));
+    assert!(!handle.read(Session::is_protected));
+}
+
+#[test]
 fn a_flush_fails_unless_every_lane_replies() {
     let (node, results) = (node(&[HERE, OTHER]), Results::new());
     for second in [Ok(PeerResponse::Records(Vec::new())), Err(PostError::Unknown)] {
