@@ -1,7 +1,7 @@
 //! Mutation tests: plausible bugs, each with the test that must detect it.
 //!
-//! `cargo bugs` plants all bugs in one copy of the source tree, each behind a switch. The named test
-//! must fail while the bug is switched on.
+//! `cargo bugs` plants all bugs in one copy of the source tree, each behind a switch. The named
+//! test must fail while the bug is switched on.
 
 mod main_path;
 mod simulated;

@@ -68,7 +68,8 @@ impl Program {
         })
     }
 
-    /// Each selection of packages has the features of the whole workspace, so no dependency is built again.
+    /// Each selection of packages has the features of the whole workspace, so no dependency is
+    /// built again.
     fn build(self, tree: &Tree) -> Result<PathBuf, String> {
         let (selection, target) = match self {
             Program::UnitTests(name) => (

@@ -39,7 +39,7 @@
 //! 3. `ask_to_take_over` waits for the standby, which responds after its takeover.
 //! 4. `on_hand_over_response` waits until this node's replica of the directory shows the owner, and
 //!    the session has settled.
-//! 5. `on_hand_over_settled` reports the result, or tries again after a pause.
+//! 5. `on_hand_over_settled` reports the result after another flush, or tries again after a pause.
 
 mod audit;
 mod candidates;
@@ -321,8 +321,8 @@ impl<H: Host> Standbys<H> {
         let connection = handle.info.connection;
         debug!(%connection, attempt, has_moved = handle.has_moved(), "a handover has ended");
         if handle.has_moved() {
-            // A publish that has found the copy may still be on its way here. If its publisher waits
-            // for the client, only this node can pass that wait on.
+            // A publish that has found the copy may still be on its way here. If its publisher
+            // waits for the client, only this node can pass that wait on.
             let api = handle.info.endpoint.api_id.clone();
             return self.flushes.flush(api, Box::new(|_| then(true)));
         }
