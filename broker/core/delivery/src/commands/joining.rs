@@ -12,7 +12,7 @@
 //! are written to the *directory*, the cluster's replicated list of connections. That commit is
 //! slow, so `finish` may notify the other nodes directly instead of waiting (see `early_joins`).
 //!
-//! Invariants:
+//! Guarantees:
 //!
 //! * A join succeeds once every later message reaches the connection, and the connection has a
 //!   position in each history.
